@@ -9,6 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
 from offbeat.replica.data import leased_stream
+from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.storage.migrations import streams
@@ -99,7 +100,7 @@ def test_a_stream_continues_exactly_with_other_workers_also_after_a_later_restar
     seen += flatten(islice(steps_of(replica), 30 - sum(steps)))
     replica.leave(done=False)
     (replica,) = make_replicas(run, 1)
-    assert replica.passes.run_epoch() == 2
+    assert replica.passes.host.run_epoch() == 2
     assert sorted(seen + flatten(steps_of(replica))) == EACH_ONCE
 
 
@@ -116,13 +117,15 @@ def test_a_lone_script_continues_the_stream_of_a_run(clock):
 def test_a_stream_that_was_stored_in_partitions_has_exactly_its_unused_items(streamed, used):
     leases, resumed, stream = Leases(), Leases(), Opening(0, 0, None, "stream a")
     leases.join(0)
-    leases.open(0, stream)
-    state = leases.state()
+    PassOpener(leases).open(0, stream)
+    state = leases.state_dict()
     state["passes"][0]["streamed"] = streamed
-    resumed.load(streams.leases_without_partitions(state))
+    resumed.load_state_dict(streams.leases_without_partitions(state))
     resumed.join(0)
-    resumed.open(0, stream)
-    assert [lease.minibatch for lease in resumed.take(0, 10 - len(used)).leases] == sorted(set(range(10)) - used)
+    PassOpener(resumed).open(0, stream)
+    assert [lease.minibatch for lease in LeaseGranter(resumed).take(0, 10 - len(used)).leases] == sorted(
+        set(range(10)) - used
+    )
 
 
 def test_a_stored_pass_of_a_stream_is_over_if_all_its_partitions_have_begun_the_next_one():

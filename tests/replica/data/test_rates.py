@@ -146,8 +146,8 @@ def test_a_schedule_by_hand_is_not_disturbed_and_costs_no_requests(clock: Clock)
     run = clock.serve(run_config(ASGD))
     a, b = Script(run, 0), Script(run, 1)
     sent: list[object] = []
-    request = a.replica.passes.request
-    a.replica.passes.request = lambda asked: (sent.append(asked), request(asked))[1]  # type: ignore[method-assign]
+    request = a.replica.passes.host.request
+    a.replica.passes.host.request = lambda asked: (sent.append(asked), request(asked))[1]  # type: ignore[method-assign]
 
     def decay(script: Script) -> None:
         script.set(0.9**script.replica.passes.position)

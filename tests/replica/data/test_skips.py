@@ -67,7 +67,7 @@ def test_another_worker_trains_what_one_skips(how: str, clock: Clock) -> None:
     assert not main.done()  # it waits for the minibatches that the other one holds
     assert Counter(seen + flatten(second) + main.result()) == each(2)
     leave_run(run, a, b)
-    assert (run.machine.leases.stepless, run.machine.leases.used) == (0, 2 * SIZE)
+    assert (run.machine.leases.passes.stepless(), run.machine.leases.used) == (0, 2 * SIZE)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_a_worker_that_skips_everything_does_not_use_up_the_run(method: Any, hea
         first.result()
     seen = train(1, plain) + first.result()
     assert Counter(seen) == each(2)
-    assert run.machine.leases.stepless == 0
+    assert run.machine.leases.passes.stepless() == 0
 
 
 @pytest.mark.parametrize("data", [DATA, iter], ids=["leased", "stream"])
@@ -104,7 +104,7 @@ def test_minibatches_that_all_workers_skip_are_counted(data: Any, clock: Clock, 
     seen = train_by_turns(*(loop(one, one.shard(iter(DATA) if data is iter else data)) for one in replicas))
     leave_run(run, *replicas)
     assert Counter(flatten(seen)) == each(1, (k for k in range(SIZE) if k % 5))
-    assert run.machine.leases.stepless == SIZE // 5
+    assert run.machine.leases.passes.stepless() == SIZE // 5
     assert caplog.text.count("minibatches that led to no step at this worker") == 2
 
 
@@ -172,7 +172,7 @@ def test_other_loops_skip_nothing(loop: Loop, clock: Clock, caplog: Any) -> None
     replicas = make_replicas(run)
     assert Counter(flatten(train_by_turns(*(epochs(replica, loop) for replica in replicas)))) == each(2)
     leave_run(run, *replicas)
-    assert run.machine.leases.stepless == 0
+    assert run.machine.leases.passes.stepless() == 0
     assert "no step" not in caplog.text
 
 
@@ -210,11 +210,11 @@ def test_a_snapshot_has_the_count_and_returns_the_offers() -> None:
             worker, LeaseRequest(opening, minibatches=count, handback=Handback(trained=[opening]))
         )
         Dispatcher(leases).answer(worker, CheckIn(handback=Handback(skipped=grant.leases)))
-    assert leases.stepless == 2
-    resumed.load(leases.state())
+    assert leases.passes.stepless() == 2
+    resumed.load_state_dict(leases.state_dict())
     resumed.join(0)
     assert Dispatcher(resumed).answer(0, LeaseRequest(opening, minibatches=2)).leases == [Lease(0, 0, 1)]
-    assert resumed.stepless == 1
+    assert resumed.passes.stepless() == 1
 
 
 def test_offers_wait_for_a_worker_that_is_many_passes_behind() -> None:
@@ -230,7 +230,7 @@ def test_offers_wait_for_a_worker_that_is_many_passes_behind() -> None:
     for number in range(2 * KEPT):
         grant = Dispatcher(leases).answer(1, LeaseRequest(Opening(0, number, 3, "loader a"), minibatches=3))
         leases.use(1, grant.leases)
-    assert (leases.used, leases.stepless, leases.passes) == (6 * KEPT, 0, {})
+    assert (leases.used, leases.passes.stepless(), leases.passes) == (6 * KEPT, 0, {})
 
 
 def test_a_skip_is_seen_although_the_gradients_of_the_last_step_are_kept(caplog: Any) -> None:

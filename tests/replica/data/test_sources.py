@@ -155,7 +155,7 @@ def test_a_pass_continues_after_the_minibatches_of_a_checkpoint(clock: Clock) ->
         train_on(a, a.shard(seeded(2), epoch=2, skip=5)), train_on(b, b.shard(seeded(2), epoch=2, skip=5))
     )
     assert sorted(flatten(seen)) == sorted(order[0][10:])
-    assert a.passes.run_epoch() == 3
+    assert a.passes.host.run_epoch() == 3
     b.leave()
     shard = a.shard(seeded(3), epoch=3, skip=2)
     seen = [flatten(train_on(a, shard))]

@@ -37,7 +37,7 @@ class Sampled:
 class DataComparison:
     """Sends the samples of one ``worker``, and makes a helper take the main worker's passes for its own.
 
-    ``request`` returns the host's answer, and ``warn`` is `Passes.warn_host`. The ``rendezvous`` says whether
+    ``request`` returns the host's answer, and ``warn`` is `HostClient.warn_host`. The ``rendezvous`` says whether
     a restarted main worker may go on with other data, and where a guest keeps its copy of the run.
     """
 

@@ -23,7 +23,7 @@ def data_state(passes: Passes) -> dict[str, Any]:
         return state | {"passes": number, "start": passes.global_step}
     if worker.is_clocked:  # else the steps of this round would be taken again
         passes.model.read_shipped(has_pass_ended=False)
-    done = passes.request(AskDone(series)).done
+    done = passes.host.request(AskDone(series)).done
     method = worker.terms.method  # the model of a peer has the steps that it has not reported, as has one with edits
     own = {
         ticket.lease
@@ -46,4 +46,4 @@ def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
     if passes.cursor.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")
-    passes.resume(done, passes.request(ContinueFrom(done)).done, *positions)
+    passes.numbering.resume(done, passes.host.request(ContinueFrom(done)).done, *positions)

@@ -18,7 +18,7 @@ def require_same(data: Any, passes: Passes) -> None:
     terms = passes.worker.terms
     if data is None:
         if terms.has_invitation and terms.worker >= terms.workers:
-            passes.warn_host(
+            passes.host.warn_host(
                 "data", "the data that it draws itself are not compared: pass them to replica.steps(count, data=)"
             )
         return
@@ -28,7 +28,7 @@ def require_same(data: Any, passes: Passes) -> None:
     own = [fingerprint_of(field) for field in fields_of(data, FIELDS)]
     run = passes.notes.agree(DRAWN_DATA, own) or own
     if len(own) != len(run) or not all(ours.matches(theirs) for ours, theirs in zip(own, run, strict=True)):
-        passes.report_refusal("its data differ from the run's")
+        passes.host.report_refusal("its data differ from the run's")
         raise ValueError(
             "steps: the data differ from those of the run's first worker: copy the same files to all machines"
         )

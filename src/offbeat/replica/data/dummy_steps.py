@@ -53,7 +53,7 @@ class Fillers:
         finally:
             self._is_in_use = False
 
-    def replaces_step(self) -> bool:
+    def try_replace_step(self) -> bool:
         """Whether the step that the script asks for has only fillers. It then stands for the other workers' steps."""
         cursor = self._cursor
         if not self._is_in_use or cursor.is_before_step:

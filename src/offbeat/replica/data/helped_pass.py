@@ -60,7 +60,7 @@ class HelpedPass:
     def take_need_for_step(self) -> bool:
         is_needed = self._needs_step and not self._indexed.is_served
         self._needs_step = False
-        return is_needed and self.opening.limit != 0 and not self._passes.stopped()
+        return is_needed and self.opening.limit != 0 and not self._passes.host.stopped()
 
     def close(self) -> None:
         self.has_ended = True

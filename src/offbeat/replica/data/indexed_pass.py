@@ -40,7 +40,7 @@ class IndexedPass:
             self.opening = self.opening._replace(length=main.length, order=main.order)
             self.first = main.first
         elif source.length is None:
-            self.first = passes.request(AskPlace(self.opening._replace(first=self.first))).first
+            self.first = passes.host.request(AskPlace(self.opening._replace(first=self.first))).first
         self.opening = self.opening._replace(first=self.first, limit=plan.limit(self.first))
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
@@ -76,7 +76,7 @@ class IndexedPass:
     def _main_length(self) -> int:
         """As far as the main worker has come. A helper's own data may have another end, and take long to read."""
         key = self.opening.key
-        if (length := self.passes.request(AskMainPass(*key)).length) is not None:
+        if (length := self.passes.host.request(AskMainPass(*key)).length) is not None:
             return length
         front = self.passes.worker.front
         done = max(self.done, front.minibatch + 1) if front is not None and front.key == key else self.done
@@ -125,18 +125,18 @@ class IndexedPass:
         if opening.limit != 0:
             self.listing.begin()
         if skip and self.listing.is_new:
-            passes.warn_host("skip", UNKNOWN_ORDER.format(skip, opening.number))
+            passes.host.warn_host("skip", UNKNOWN_ORDER.format(skip, opening.number))
         if not passes.alone:
             passes.comparison.begin(self.source, opening, plan.is_training, plan.may_share)
         passes.keep_last(opening)  # before a reserve could take it
         count = max(skip, plan.start - self.first)
         if count > 0 and not passes.worker.has_other_data:
-            passes.request(SkipFirst(opening, count, is_start=count > skip or passes.share is None))
+            passes.host.request(SkipFirst(opening, count, is_start=count > skip or passes.share is None))
 
     def _has_ended(self) -> bool:
         """After the loop over a shuffled pass, whether a plain one would have come to the end of its sampler."""
         if self.listing.origin is None or self.passes.worker.left:
             return False
         is_listed = self.listing.order.length is not None
-        may_have_ended = is_listed or (self.source.length is not None and not self.passes.is_complete())
+        may_have_ended = is_listed or (self.source.length is not None and not self.passes.host.is_complete())
         return may_have_ended and not self.is_cut()

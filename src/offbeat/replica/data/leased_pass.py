@@ -272,11 +272,11 @@ class LeasedPass:
                 if not (worker.book.may_get_more and worker.may_pause) or passes.ranks.any(passes.guard.terminating()):
                     break
                 if passes.ranks.any(worker.now() > end):
-                    passes.warn_once("waited", f"after {MAX_WAIT:g} s, this worker goes on without the others")
+                    passes.host.warn_once("waited", f"after {MAX_WAIT:g} s, this worker goes on without the others")
                     break
                 if not self._waits:
                     text = "has nothing left for this worker, which waits until others begin the next one"
-                    passes.warn_once("wait", f"pass {self.opening.number} {text}")
+                    passes.host.warn_once("wait", f"pass {self.opening.number} {text}")
                 with worker.waiting():
                     worker.sleep(pause)
                 pause = min(2 * pause, 0.1 if self._waits else 1.0)
@@ -287,12 +287,12 @@ class LeasedPass:
             worker.book.move([ticket], Stage.VOID)
         self._exhausted = worker.book.voidings
         is_after_end = self.opening.limit == 0
-        if not (self.indexed.is_served or is_after_end or passes.stopped()):
+        if not (self.indexed.is_served or is_after_end or passes.host.stopped()):
             self._note_missed()
-            passes.warn_once(
+            passes.host.warn_once(
                 "nothing",
                 f"pass {self.opening.number} has nothing left for this worker, so the body of its loop does "
-                f"not run{passes.hint_to_catch_up}",
+                f"not run{passes.numbering.hint_to_catch_up}",
             )
         return None
 
@@ -307,16 +307,18 @@ class LeasedPass:
             if (other := self._listing_of(lease.key)) is None:
                 self._own_only = True
                 return None
-            if not (self.indexed.is_served or self.passes.has_plain_epochs):  # an integration says so in its own words
+            if not (
+                self.indexed.is_served or self.passes.numbering.has_plain_epochs
+            ):  # an integration says so in its own words
                 self._note_missed()
-                self.passes.warn_once(
+                self.passes.host.warn_once(
                     "late",
                     f"pass {self.opening.number} was over before this worker began it, so its loop gets one "
-                    f"minibatch of pass {lease.number}{self.passes.hint_to_catch_up}",
+                    f"minibatch of pass {lease.number}{self.passes.numbering.hint_to_catch_up}",
                 )
             return other.order[lease.minibatch]
         if isinstance(found := self.indexed.indices_of(lease.minibatch), int):
-            self.passes.request(EndPass(self.opening, found))
+            self.passes.host.request(EndPass(self.opening, found))
             return None
         return found
 

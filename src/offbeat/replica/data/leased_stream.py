@@ -134,7 +134,7 @@ class IndexedStream(IndexedPass):
     def _own_length(self) -> int:
         stream, limit = self.stream, self.opening.limit
         if stream.total is None and not (
-            self.passes.worker.left or self.passes.is_complete()
+            self.passes.worker.left or self.passes.host.is_complete()
         ):  # else it may be endless
             stream.reach(float("inf") if limit is None else limit + 1)
         return stream.read if stream.total is None else stream.total
@@ -155,7 +155,7 @@ class LeasedStream(LeasedPass):
                 if not (self.plan.short_step or stream.carries_rest) and len(item) < (
                     size := stream.source.accumulate or 0
                 ):
-                    self.passes.warn_host("rest", REST.format(len(item), size))
+                    self.passes.host.warn_host("rest", REST.format(len(item), size))
                 yield item
 
     def _position(self, place: Lease) -> int:

@@ -33,7 +33,7 @@ class LoaderState:
             state: LoaderState = attributes["state_dict"]
             return state
         if hasattr(attributes.get("base_dataloader", data), "state_dict"):  # accelerate's wrapper always has one
-            passes.warn_once(
+            passes.host.warn_once(
                 "state",
                 f"shard: the state_dict() of this {type(data).__name__} does not follow the pass: save "
                 "replica.passes.position instead, and resume with shard(loader, skip=...)",
@@ -44,17 +44,17 @@ class LoaderState:
         return self.loader.next_iter_state or {PLACE: [self.number, self.done, self.origin() if self.done else ""]}
 
     def begin(self, passes: Passes, epoch: int | None) -> PassKey:
-        """Begin a pass of ``epoch``, where a loaded state says. Returns its `Passes.next_key`."""
+        """Begin a pass of ``epoch``, where a loaded state says. Returns its `PassNumbering.next_key`."""
         loader = self.loader
         state, loader.next_iter_state, loader._initial_iter_for_state_dict = loader.next_iter_state, None, False
         number, self.done, *origin = (None, 0) if state is None else state.get(PLACE) or (None, _yielded(state))
-        key = _, self.number = passes.next_key(epoch, number or 0)
+        key = _, self.number = passes.numbering.next_key(epoch, number or 0)
         self.origin = partial(passes.origins.text, key)
         if self.done and number == self.number:
             passes.origins.load(key, "".join(origin))
         if self.done and number != self.number and not isinstance(loader.sampler, SequentialSampler):
             saved = "without shard" if number is None else f"in pass {number}"
-            passes.warn_once(
+            passes.host.warn_once(
                 "order",
                 f"shard: the loader's state was saved {saved}, and this is pass {self.number}, whose order differs: its "
                 f"first {self.done} minibatches are left out; give shard the epoch in which the state was saved",

@@ -37,7 +37,7 @@ class Origin(NamedTuple):
 
 class RunOrigins:
     """One worker's dealings with the origins of its run. ``ask`` returns the host's answer, and ``warn`` is
-    `Passes.warn_host`."""
+    `HostClient.warn_host`."""
 
     def __init__(
         self,

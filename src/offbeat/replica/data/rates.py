@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from ...runtime.protocol.accounts.requests import CheckIn, ShareRates
-from ...runtime.protocol.accounts.shared_rates import MAX_GROUPS, MAX_RATE, Numbers, SharedRates
+from ...runtime.protocol.accounts.shared_rates import MAX_GROUPS, MAX_LR, Numbers, SharedRates
 from ..guesses.own_count import OWN_COUNT, OwnCount
 from .passes import Passes
 
@@ -87,7 +87,7 @@ class RunRates:
             return
         if not self._has_begun:
             if worker.terms.step:  # a restarted script without passes has had no answer yet
-                passes.request(CheckIn())
+                passes.host.request(CheckIn())
             self._begin()
         is_within, self._stepped_in = self._stepped_in == passes.number, passes.number
         is_told, self._is_told = self._is_told, False
@@ -121,8 +121,8 @@ class RunRates:
         is_in_order = self.passes.cursor.position > self.passes.cursor.stepped
         if self.passes.has_other_number or not (is_set and is_in_order and self._seen and self.passes.running):
             self._own_count.forget()
-        elif self._own_count.is_shown_by(self.passes.cursor.position, self._seen[0], self.passes.knows_step):
-            self.passes.refuse_partial("rate", OWN_COUNT)
+        elif self._own_count.add_step(self.passes.cursor.position, self._seen[0], self.passes.knows_step):
+            self.passes.host.refuse_partial("rate", OWN_COUNT)
 
     def _begin(self) -> None:
         """Begin with the rates of the run, if it has any."""
@@ -149,14 +149,14 @@ class RunRates:
             self._is_changed = True
             self._note_units(before)
             self._factors = tuple(
-                min(now[k] / self._units[k], MAX_RATE) if k in self._units and (before[k] or not factor) else factor
+                min(now[k] / self._units[k], MAX_LR) if k in self._units and (before[k] or not factor) else factor
                 for k, factor in enumerate(self._factors)
             )
 
-    def _note_units(self, rates: Numbers) -> None:
-        """Record that the groups have had these ``rates`` with the present factors."""
-        pairs = enumerate(zip(rates, self._factors, strict=False))
-        self._units |= {k: rate / factor for k, (rate, factor) in pairs if rate and factor}
+    def _note_units(self, lrs: Numbers) -> None:
+        """Record that the groups have had these ``lrs`` with the present factors."""
+        pairs = enumerate(zip(lrs, self._factors, strict=False))
+        self._units |= {k: lr / factor for k, (lr, factor) in pairs if lr and factor}
 
     def _cancel(self, factors: Numbers) -> bool:
         """Whether a change by ``factors`` is one that was taken over already. It is then no longer owed."""
@@ -179,20 +179,20 @@ class RunRates:
         # the next report may be a round away; but a request needs all ranks, and only one may have made the change
         if self._sent_in != passes.number and passes.ranks.size == 1:
             self._sent_in = passes.number
-            passes.request(ShareRates(self._current))
+            passes.host.request(ShareRates(self._current))
 
     def _take(self, run: SharedRates) -> None:
         """Put the rates of the run into the groups."""
         self._current = run
-        if not len(run.rates) == len(run.factors) == len(self._seen) > 0:
+        if not len(run.lrs) == len(run.factors) == len(self._seen) > 0:
             return
-        rates = list(run.rates)
+        lrs = list(run.lrs)
         self._note_units(self._seen)
         for k, group in enumerate(self.groups()):
             if _key(group) in self._scheduled and self._factors[k]:
-                rates[k] = self._seen[k] * (run.factors[k] / self._factors[k])
+                lrs[k] = self._seen[k] * (run.factors[k] / self._factors[k])
         self._factors = run.factors
-        self.write(rates)
+        self.write(lrs)
 
     def of_unknown_schedulers(self) -> list[int]:
         """The indices of the groups that have a scheduler that was not given. A scheduler adds ``initial_lr``."""
@@ -201,16 +201,16 @@ class RunRates:
 
     def _read(self) -> Numbers:
         """The rate of each group; none at all unless each is a valid number."""
-        rates = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
-        return rates if len(rates) <= MAX_GROUPS and all(0 <= rate <= MAX_RATE for rate in rates) else ()
+        lrs = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
+        return lrs if len(lrs) <= MAX_GROUPS and all(0 <= lr <= MAX_LR for lr in lrs) else ()
 
-    def write(self, rates: Sequence[float]) -> None:
+    def write(self, lrs: Sequence[float]) -> None:
         """Give the groups these rates, which is no change by the script."""
-        for group, rate in zip(self.groups(), rates, strict=True):
+        for group, lr in zip(self.groups(), lrs, strict=True):
             if hasattr(group["lr"], "fill_"):  # a compiled step refers to this tensor
-                group["lr"].fill_(rate)
+                group["lr"].fill_(lr)
             else:
-                group["lr"] = rate
+                group["lr"] = lr
         self._seen = self._read()
 
 

@@ -76,10 +76,10 @@ def reduce_steps(passes: Passes, values: Mapping[str, Tensor], wait: float | Non
         parts[name] = count._replace(
             label=f"{count.label} of {name[-150:]}", numbers=tuple((own * bool(steps)).tolist())
         )
-        passes.request(AddPart(parts[name]))
+        passes.host.request(AddPart(parts[name]))
     whole = _gathered(passes, count, wait)  # a worker that has sent its count has sent all its parts
     factor = 1.0 if _is_exact(passes, share, whole, wait) else _factor(share, whole)
-    sums = {name: passes.request(AddPart(part)).whole.numbers for name, part in parts.items()}
+    sums = {name: passes.host.request(AddPart(part)).whole.numbers for name, part in parts.items()}
     return {name: factor * torch.tensor(numbers, dtype=torch.float64) for name, numbers in sums.items()}
 
 
@@ -134,7 +134,7 @@ def _combined(
     part = Part(share.key, label, covered, share.whole, tuple(own.tolist()), share.skipped, is_doubtful, share.audited)
     whole = _gathered(passes, part, wait)
     if whole.audited and wait is None:
-        passes.refuse_partial("sum", AUDITED.format(*callers))
+        passes.host.refuse_partial("sum", AUDITED.format(*callers))
     is_exact = _is_exact(passes, share, whole, wait)
     is_whole = all(isinstance(number, int) for number in whole.numbers)
     total = torch.tensor(whole.numbers, dtype=torch.int64 if is_whole else torch.float64)
@@ -166,7 +166,7 @@ def _gathered(passes: Passes, part: Part, wait: float | None) -> Whole:
         wait = PATIENCE if may_wait(passes) else IN_ROUNDS
     began, pause, reminder = passes.worker.now(), PAUSE, REMINDER
     while True:
-        whole, waited = passes.request(AddPart(part)).whole, passes.worker.now() - began
+        whole, waited = passes.host.request(AddPart(part)).whole, passes.worker.now() - began
         if passes.ranks.any(not whole.awaited or waited >= wait or passes.guard.terminating()):
             return whole
         if waited >= reminder:
@@ -185,13 +185,13 @@ def await_main(passes: Passes) -> bool:
     """Between two passes, wait until the main worker's script has come to the same barrier, or has gone on or away.
     Returns False if this is another worker, and it cannot wait."""
     worker, share = passes.worker, passes.share
-    if not (passes.has_host and worker.terms.has_several):  # nothing that it reads now reaches the result
+    if not (passes.host.is_joined and worker.terms.has_several):  # nothing that it reads now reaches the result
         return True
     if passes.running or not may_wait(passes):
         return passes.is_main
     request = PassBarrier(PassKey(COUNTED, -1) if share is None else share.key, passes.count_barrier())
     end, pause = worker.now() + PATIENCE, PAUSE
-    while passes.request(request).is_closed and not passes.guard.terminating():
+    while passes.host.request(request).is_closed and not passes.guard.terminating():
         if worker.now() > end:
             return False
         with worker.waiting():
@@ -216,7 +216,7 @@ def _report_estimate(passes: Passes, share: Share, whole: Whole) -> None:
     else:
         what = "an estimate"
     text = f"its sum over pass {share.key.number} is {what}, because {why}"
-    passes.tell(f'{text}. To accept estimates, call offbeat.per_worker("sum")', is_lacking=passes.is_main)
+    passes.host.tell(f'{text}. To accept estimates, call offbeat.per_worker("sum")', is_lacking=passes.is_main)
 
 
 def _named(workers: Any) -> str:

@@ -32,7 +32,7 @@ def sized_pass(passes: Passes, source: DataSource, key: PassKey, plan: PassPlan,
     reference = passes.notes.agree(STEP_SIZE.of(batching.examples), own) or own
     weight = min(1.0, own / reference)  # also at worker 0, which may be a guest that has taken the run over
     if weight < 1:
-        passes.warn_once(
+        passes.host.warn_once(
             "weight",
             f"a step has {own} examples at this worker and {reference} at the run's first, so it counts {weight:.3g} times "
             "as much: its gradient or its learning rate is scaled down",

@@ -4,12 +4,10 @@ Machines may disagree, as when a program derives its ``max_steps`` from a shuffl
 phases, so only the first limit that it sets is compared.
 """
 
-from collections.abc import Callable
-
 from ...runtime.protocol.accounts.note_table import EPOCH_RANGE, MAX_STEPS
 from ...runtime.protocol.accounts.note_values import EpochRange
 from ...runtime.worker.run_notes import RunNotes
-from ..per_worker import Kind
+from .host_client import HostClient
 
 MAX_EMPTY = 1000
 """How many passes a script may begin after the run's last step, in order to come to its own."""
@@ -20,24 +18,13 @@ ENDLESS = (
 
 
 class RunLength:
-    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`, ``refuse`` is
-    `Passes.refuse_partial`, and ``refuse_difference`` is `Passes.refuse_difference`."""
+    """``await_start`` returns when the main worker has begun. ``warn`` is `HostClient.warn_host`, ``refuse`` is
+    `HostClient.refuse_partial`, and ``refuse_difference`` is `HostClient.refuse_difference`."""
 
-    def __init__(
-        self,
-        notes: RunNotes,
-        is_main: bool,
-        await_start: Callable[[], object],
-        warn: Callable[[str, str], None],
-        refuse: Callable[[Kind, str], None],
-        refuse_difference: Callable[[str, str], None],
-    ) -> None:
-        self._refuse = refuse
+    def __init__(self, host: HostClient, notes: RunNotes, is_main: bool) -> None:
+        self._host = host
         self._notes = notes
         self._is_main = is_main
-        self._await_start = await_start
-        self._warn = warn
-        self._refuse_difference = refuse_difference
         self._stops: dict[int | None, int | None] = {}  # the script's first limit, and what stands for it
         self._has_epochs = False
         self._empty = 0  # see `MAX_EMPTY`
@@ -54,7 +41,7 @@ class RunLength:
             if own is not None:
                 self._notes.write(MAX_STEPS, int(own))
             return own
-        self._await_start()
+        self._host.run_epoch()  # which waits until the main worker has begun
         main = self._notes.read(MAX_STEPS)
         if main is None or main == own:
             return own
@@ -70,7 +57,7 @@ class RunLength:
         if self._is_main:
             self._notes.write(EPOCH_RANGE, EpochRange(own.start, own.stop))
             return own
-        self._await_start()
+        self._host.run_epoch()  # which waits until the main worker has begun
         main = self._notes.read(EPOCH_RANGE)
         if main is None or main.stop == own.stop:
             return own
@@ -84,8 +71,8 @@ class RunLength:
         """A schedule that the script has made keeps its length, so the worker would step at other rates."""
         text = f"its {what} is {own}, and that of worker 0 is {main}"
         if has_schedule:
-            self._refuse_difference("length", text)
-        self._warn(what, f"{text}, which counts: it ends after {stop}")
+            self._host.refuse_difference("length", text)
+        self._host.warn_host(what, f"{text}, which counts: it ends after {stop}")
 
     def note_pass_after_end(self) -> None:
         """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take. A lone one is warned."""
@@ -98,5 +85,5 @@ class RunLength:
                     f"max_steps = {own}: the run has ended at step {stop}, as worker 0 has set it, and this script does "
                     "not leave its loop: give all machines the same settings"
                 )
-        self._refuse("counter", ENDLESS)
-        self._warn("endless", ENDLESS)
+        self._host.refuse_partial("counter", ENDLESS)
+        self._host.warn_host("endless", ENDLESS)

@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import CosineAnnealingWarmRestarts, CyclicLR, Redu
 
 from ...core.signatures import signature_of
 from ...runtime.protocol.accounts.note_table import SCHEDULER_PASSES, SCHEDULER_UNIT
-from ...runtime.protocol.accounts.note_values import PassLine, Per
+from ...runtime.protocol.accounts.note_values import PassSchedule, Per
 from ..instances import instances
 from .following import advance, can_advance, counts_updates, follow, follow_updates, follows, steps_taken
 from .passes import Passes
@@ -97,10 +97,10 @@ def _outermost(schedulers: list[Any]) -> list[Any]:
 class Schedulers:
     """The schedulers of one replica. It ``adopts`` some unless a library's loop steps them."""
 
-    def __init__(self, passes: Passes, rates: RunRates, adopts: bool) -> None:
+    def __init__(self, passes: Passes, lrs: RunRates, adopts: bool) -> None:
         self.adopts = adopts
         self.passes = passes
-        self.rates = rates
+        self.lrs = lrs
         self.others: list[Any] = []
         """Schedulers of a library that it steps by a metric."""
         self._given: list[Any] = []  # by `add`; the index of each names its note
@@ -159,8 +159,8 @@ class Schedulers:
 
     def adopt(self) -> None:
         """`add` the schedulers that the script has made for its optimizer since the last call, and has not passed on."""
-        passes, groups, began = self.passes, self.rates.groups(), self.passes.worker.now()
-        if passes.running or not (self.adopts and passes.has_host) or began < (self._next_search or began):
+        passes, groups, began = self.passes, self.lrs.groups(), self.passes.worker.now()
+        if passes.running or not (self.adopts and passes.host.is_joined) or began < (self._next_search or began):
             return
         if any("initial_lr" in group for group in groups):  # which each scheduler adds
             own, found = set(map(id, groups)), (one for base in BASES for one in instances(*base))
@@ -183,11 +183,11 @@ class Schedulers:
         def count() -> int:
             nonlocal last
             steps, is_repeated = passes.guard.steps - self._overflows, due.minibatches == passes.minibatches
-            has_gap, last = steps > last + 1, steps
+            has_missed, last = steps > last + 1, steps
             if not passes.running:
                 return due()
-            if is_repeated or (has_gap and passes.takes_whole_steps):
-                passes.refuse_partial("rate", IRREGULAR.format(type(due.scheduler).__name__))
+            if is_repeated or (has_missed and passes.takes_whole_steps):
+                passes.host.refuse_partial("rate", IRREGULAR.format(type(due.scheduler).__name__))
             return due.next_step() if passes.is_leading or not worker.terms.has_several else due()
 
         return count
@@ -196,8 +196,8 @@ class Schedulers:
         """Give a scheduler of timm the run's number of updates, in place of the script's."""
         passes = self.passes
         per_update = StepsDue(scheduler, self.passes, name)
-        self.rates.add_scheduler(_groups(scheduler))
-        update = follow_updates(scheduler, lambda own: per_update() if passes.running else own, self.rates.scheduling)
+        self.lrs.add_scheduler(_groups(scheduler))
+        update = follow_updates(scheduler, lambda own: per_update() if passes.running else own, self.lrs.scheduling)
 
         def catch_up(_: int, minibatches: int) -> None:
             if isinstance(per_update.unit, int):
@@ -215,8 +215,8 @@ class Schedulers:
         if scheduler not in self._followed:
             self._followed.append(scheduler)
             self._unused.append(scheduler)
-            self.rates.add_scheduler(_groups(scheduler))
-        follow(scheduler, due, self._stepping, self.rates.note_told)
+            self.lrs.add_scheduler(_groups(scheduler))
+        follow(scheduler, due, self._stepping, self.lrs.note_told)
 
     def by_epochs(self, scheduler: Any) -> Callable[[int], None]:
         """The function that advances ``scheduler`` to an epoch: see `Replica.epochs`."""
@@ -232,13 +232,13 @@ class Schedulers:
     @contextmanager
     def _stepping(self) -> Iterator[None]:
         self._find_loaded()
-        with self.rates.scheduling():
+        with self.lrs.scheduling():
             yield
 
     def _find_loaded(self) -> None:
         """A scheduler that has steps before its first one here comes from a checkpoint."""
         if any(steps_taken(scheduler) > 0 for scheduler in self._unused):
-            self.rates.note_loaded()
+            self.lrs.note_loaded()
         self._unused.clear()
 
     def _before_minibatch(self, passes: int, minibatches: int) -> None:
@@ -247,8 +247,8 @@ class Schedulers:
             due.before_minibatch(passes, minibatches)
             may_miscount = self.passes.cursor.max_steps is None and self.passes.has_missed_steps
             if due.is_past_end(minibatches) and may_miscount:
-                self.passes.refuse_partial("counter", PAST_END.format(type(due.scheduler).__name__, minibatches))
-        self.rates.before_minibatch(passes)
+                self.passes.host.refuse_partial("counter", PAST_END.format(type(due.scheduler).__name__, minibatches))
+        self.lrs.before_minibatch(passes)
 
 
 class StepsDue:
@@ -275,7 +275,7 @@ class StepsDue:
         """How often each number of minibatches occurred between two calls. It is above 1 if the script accumulates."""
         self.unit = None if passes.alone else passes.notes.read(SCHEDULER_UNIT.of(name))
         """What a step of the scheduler stands for, such as a number of minibatches; None if unknown."""
-        self._line = PassLine()
+        self._pass_schedule = PassSchedule()
         self._called_after: int | None = None  # the passes before the last call
         self._joined_after: int | None = None  # those before this worker's first minibatch
         self._peak = 0.0  # see `is_past_end`
@@ -308,7 +308,7 @@ class StepsDue:
         else:
             unit = Per.CALL
             due = steps_taken(self.scheduler) + passes.worker.terms.workers
-        if passes.has_host and unit is not None and unit != self.unit:
+        if passes.host.is_joined and unit is not None and unit != self.unit:
             self.unit = unit
             passes.notes.write(SCHEDULER_UNIT.of(self.name), unit)
         return due
@@ -326,13 +326,13 @@ class StepsDue:
         groups = _groups(self.scheduler)
         is_cyclic = isinstance(self.scheduler, CyclicLR | CosineAnnealingWarmRestarts)
         has_end = isinstance(self.unit, int) and not is_cyclic
-        rate = groups[0].get("lr") if groups else None
-        if not (has_end and isinstance(rate, int | float)):
+        lr = groups[0].get("lr") if groups else None
+        if not (has_end and isinstance(lr, int | float)):
             return False
-        self._peak = max(self._peak, rate)
-        if not self._ended_at and self._peak and rate <= LOW * self._peak:
+        self._peak = max(self._peak, lr)
+        if not self._ended_at and self._peak and lr <= LOW * self._peak:
             self._ended_at = minibatches
-        return 0 < BEYOND * self._ended_at < minibatches and not 0 < rate <= RISEN * self._peak
+        return 0 < BEYOND * self._ended_at < minibatches and not 0 < lr <= RISEN * self._peak
 
     def _after_pass(self) -> int:
         """The steps that are due at a call after a pass. Not each pass needs to be followed by one."""
@@ -342,11 +342,11 @@ class StepsDue:
             return taken  # the script goes through passes that the run has left behind
         last = self._called_after
         self._called_after = passes.completed
-        stride = self._line.stride if last is None else max(1, passes.completed - last)
-        line = PassLine(passes.completed - (taken + 1) * stride, stride)
-        if line != self._line and self._joined_after is not None and not passes.worker.left:
-            self._line = line
-            passes.notes.write(SCHEDULER_PASSES.of(self.name), line)
+        stride = self._pass_schedule.stride if last is None else max(1, passes.completed - last)
+        schedule = PassSchedule(passes.completed - (taken + 1) * stride, stride)
+        if schedule != self._pass_schedule and self._joined_after is not None and not passes.worker.left:
+            self._pass_schedule = schedule
+            passes.notes.write(SCHEDULER_PASSES.of(self.name), schedule)
         return taken + 1
 
     def before_minibatch(self, passes: int, minibatches: int) -> None:
@@ -361,8 +361,8 @@ class StepsDue:
             if minibatches and not self.unit:
                 self.unit = self.passes.notes.read(SCHEDULER_UNIT.of(self.name))
             if self.unit is Per.PASS:
-                self._line = self.passes.notes.read(SCHEDULER_PASSES.of(self.name)) or PassLine()
-                advance(self.scheduler, (passes - self._line.origin) // self._line.stride)
+                self._pass_schedule = self.passes.notes.read(SCHEDULER_PASSES.of(self.name)) or PassSchedule()
+                advance(self.scheduler, (passes - self._pass_schedule.origin) // self._pass_schedule.stride)
         is_in_use = is_first or is_called  # without a call, the script may have ended this schedule
         if is_in_use and isinstance(self.unit, int):
             advance(self.scheduler, (minibatches - self._origin) // self.unit)

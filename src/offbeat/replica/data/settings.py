@@ -8,8 +8,8 @@ exists, which in a script with passes is before its first minibatch.
 import math
 from typing import Any, cast
 
-from ...runtime.protocol.accounts.note_table import START_SETTINGS, UNREGISTERED_RATES
-from ...runtime.protocol.accounts.note_values import PassRates, Settings
+from ...runtime.protocol.accounts.note_table import START_SETTINGS, UNREGISTERED_LRS
+from ...runtime.protocol.accounts.note_values import PassLRs, Settings
 from .following import advance, rewind, steps_taken
 from .passes import Passes
 from .rates import Group, RunRates
@@ -26,16 +26,16 @@ CYCLED = "momentum", "betas"
 class RunSettings:
     """Compares the settings of one replica's ``optimizer`` with those of the run."""
 
-    def __init__(self, optimizer: Any, passes: Passes, rates: RunRates, schedulers: Schedulers) -> None:
+    def __init__(self, optimizer: Any, passes: Passes, lrs: RunRates, schedulers: Schedulers) -> None:
         self.optimizer = optimizer
         self.passes = passes
-        self.rates = rates
+        self.lrs = lrs
         self.schedulers = schedulers
         self._own: Settings | None = None  # as they were before the first minibatch
         self._asked = 0  # calls so far
         self._is_agreed = not passes.shares_settings or optimizer is None
         self._number: int | None = None  # of the pass of the last call
-        self._taken: int | None = None  # of the last `PassRates` that were taken; None: its schedule is right
+        self._taken: int | None = None  # of the last `PassLRs` that were taken; None: its schedule is right
         self._rewound: list[tuple[Any, int]] = []  # schedulers from a checkpoint that is ahead, with their steps in it
         passes.before_minibatch.insert(0, self._at_position)  # before the schedulers
         if not passes.worker.terms.worker:  # before it asks for a minibatch, with which the others begin
@@ -44,7 +44,7 @@ class RunSettings:
     def _at_position(self, number: int, minibatches: int) -> None:
         """Call `before_minibatch`. Then bring each schedule that was rewound to the run's place, ``minibatches``."""
         self.before_minibatch(number)
-        while self._rewound and (ahead_at := self.passes.ahead_at):
+        while self._rewound and (ahead_at := self.passes.numbering.ahead_at):
             scheduler, steps = self._rewound.pop()
             advance(scheduler, steps * minibatches // ahead_at)
 
@@ -53,7 +53,7 @@ class RunSettings:
         is_first = self._number is None
         is_new = number != self._number
         self._number = number
-        for scheduler in self.schedulers.counting if is_first and self.passes.ahead_at else ():
+        for scheduler in self.schedulers.counting if is_first and self.passes.numbering.ahead_at else ():
             self._rewound.append((scheduler, steps_taken(scheduler)))
             rewind(scheduler)
         if not self._is_agreed:
@@ -62,8 +62,8 @@ class RunSettings:
             if self._asked.bit_count() == 1:  # a request may have to wait for a reply, so they become rare
                 is_first |= self._ask(self._own)
                 is_new |= self._is_agreed
-        if is_new and self._is_agreed and self._own is not None and self.rates.of_unknown_schedulers():
-            self._share_rates(number, is_first)
+        if is_new and self._is_agreed and self._own is not None and self.lrs.of_unknown_schedulers():
+            self._share_lrs(number, is_first)
 
     def _ask(self, own: Settings) -> bool:
         """Take the run's settings. Returns whether it has any yet."""
@@ -77,7 +77,7 @@ class RunSettings:
         return {
             "pass": number,
             "optimizer": type(self.optimizer).__name__,
-            "rates": self._rates(),
+            "rates": self._current_lrs(),
             "initial rates": [_number(group.get("initial_lr")) for group in groups],
             "groups": [_numbers_of(group) for group in groups],
             "lengths": {} if self.passes.may_differ else _lengths_of(self.schedulers.counting),
@@ -94,17 +94,19 @@ class RunSettings:
             return  # a callback has unfrozen parameters since
         if (own["optimizer"], len(own["groups"])) != (run["optimizer"], len(run["groups"])):
             ours, theirs = (f"{each['optimizer']} with {len(each['groups'])} groups" for each in (own, run))
-            self.passes.refuse_difference("optimizer", f"its optimizer is {ours}, and that of worker 0 is {theirs}")
+            self.passes.host.refuse_difference(
+                "optimizer", f"its optimizer is {ours}, and that of worker 0 is {theirs}"
+            )
             return
         self._compare_lengths(own, run)
-        taken = [*self._take_rates(own, run), *self._take_numbers(own, run), *self._take_positions(own, run)]
+        taken = [*self._take_lrs(own, run), *self._take_numbers(own, run), *self._take_positions(own, run)]
         if taken:
             text = f"its settings differ from those that worker 0 began with, so it takes these: {', '.join(taken[:6])}"
-            self.passes.warn_host("settings", text)
+            self.passes.host.warn_host("settings", text)
         is_behind = own["rates"] == run["rates"] if own["pass"] > run["pass"] else own["rates"] != run["rates"]
-        if is_behind and self.rates.of_unknown_schedulers():
+        if is_behind and self.lrs.of_unknown_schedulers():
             self._taken = -1
-            self.passes.warn_host(
+            self.passes.host.warn_host(
                 "late scheduler",
                 f"it begins in pass {own['pass']} with a scheduler that the replica does not know, and whose schedule may "
                 "begin anew. It takes the run's learning rate where it can: to be sure, pass the scheduler, as in "
@@ -115,28 +117,28 @@ class RunSettings:
         """A guest that may differ in anything has no lengths, since other batches give its schedule other units."""
         for name, ours in own.get("lengths", {}).items():
             if (theirs := run.get("lengths", {}).get(name, ours)) != ours:
-                self.passes.refuse_difference(
+                self.passes.host.refuse_difference(
                     "length", f"its schedule has {name} = {ours}, and that of worker 0 has {theirs}"
                 )
 
-    def _take_rates(self, own: Settings, run: Settings) -> list[str]:
+    def _take_lrs(self, own: Settings, run: Settings) -> list[str]:
         for ours, theirs in zip(own["initial rates"], run["initial rates"], strict=True):
             if None not in (ours, theirs) and not _is_same(ours, theirs):
                 text = (
                     f"its learning rate schedule differs from worker 0's: it begins at lr={ours:g}, and not at "
                     f"{theirs:g}. Give all machines the same settings"
                 )
-                self.passes.report_refusal(text)
+                self.passes.host.report_refusal(text)
                 raise ValueError(f"worker {self.passes.worker.terms.worker}: {text}")
-        is_scheduled = any(rate is not None for rate in own["initial rates"] + run["initial rates"])
-        is_set_since = self.passes.worker.shared_rates is not None or self._rates() != own["rates"]
+        is_scheduled = any(lr is not None for lr in own["initial rates"] + run["initial rates"])
+        is_set_since = self.passes.worker.shared_rates is not None or self._current_lrs() != own["rates"]
         if is_scheduled or is_set_since or None in own["rates"] + run["rates"]:
             return []  # `RunRates` shares what scripts set
         now = cast(list[float], own["rates"])
         due = cast(list[float], run["rates"])
         pairs = [(ours, theirs) for ours, theirs in zip(now, due, strict=True) if not _is_same(ours, theirs)]
         if pairs:
-            self.rates.write(due)
+            self.lrs.write(due)
         return [f"lr={theirs:g} for lr={ours:g}" for ours, theirs in dict.fromkeys(pairs)]
 
     def _take_numbers(self, own: Settings, run: Settings) -> list[str]:
@@ -157,18 +159,18 @@ class RunSettings:
                 taken.append(f"step {theirs} of its {type(scheduler).__name__} for step {ours}")
         return taken
 
-    def _share_rates(self, number: int, is_first: bool) -> None:
+    def _share_lrs(self, number: int, is_first: bool) -> None:
         """At the beginning of a pass, give the run the rates of an unregistered scheduler, or take them if it is behind."""
         if self._taken is None:
-            self.passes.notes.write(UNREGISTERED_RATES, PassRates(number, self._rates()))
-        elif noted := self.passes.notes.read(UNREGISTERED_RATES):
+            self.passes.notes.write(UNREGISTERED_LRS, PassLRs(number, self._current_lrs()))
+        elif noted := self.passes.notes.read(UNREGISTERED_LRS):
             is_news = is_first or noted.number > self._taken
-            rates = [rate for rate in noted.rates if rate is not None]
-            if is_news and len(rates) == len(noted.rates) == len(self.optimizer.param_groups):
+            lrs = [lr for lr in noted.lrs if lr is not None]
+            if is_news and len(lrs) == len(noted.lrs) == len(self.optimizer.param_groups):
                 self._taken = noted.number
-                self.rates.write(rates)
+                self.lrs.write(lrs)
 
-    def _rates(self) -> list[float | None]:
+    def _current_lrs(self) -> list[float | None]:
         return [_number(group.get("lr")) for group in self.optimizer.param_groups]
 
 

@@ -82,7 +82,7 @@ class Shard[T]:
         skip = self._skip
         self._skip = 0
         if self._state is None:
-            key = passes.next_key(self._epoch)
+            key = passes.numbering.next_key(self._epoch)
         else:
             key = self._state.begin(passes, self._epoch)
             skip = skip or math.ceil(self._state.done / (self._accumulate or 1))
@@ -100,7 +100,7 @@ class Shard[T]:
         passes = self._passes
         is_training = key.is_counted and not passes.running and torch.is_grad_enabled()
         is_repeated = self._is_watched and not self._plan.is_whole_run
-        return is_training and is_repeated and passes.has_host and passes.worker.terms.has_several
+        return is_training and is_repeated and passes.host.is_joined and passes.worker.terms.has_several
 
     def _first_item(self) -> list[Any]:
         """The first item that a pass would have alone, or none if the data are empty. It does not count, so it is a copy."""
@@ -204,7 +204,7 @@ class Shard[T]:
         for prepare in passes.before_pass:
             prepare(key.number)
         if key.is_first_of_epoch:
-            passes.reach_epoch(key.number)
+            passes.numbering.reach_epoch(key.number)
         model.offer_initial()
         model.show_own()
         is_watched = self._is_watched and not passes.running  # a pass inside of another one is an evaluation
@@ -251,7 +251,9 @@ class Shard[T]:
         share.whole = max(0, current.end - max(current.first + skip, plan.start))
         if key.has_positions:
             goes_on = is_training and not (plan.is_whole_run or current.end == plan.stop)
-            is_cut_short = passes.cursor.position < current.end and passes.stopped()  # nobody takes the remaining steps
+            is_cut_short = (
+                passes.cursor.position < current.end and passes.host.stopped()
+            )  # nobody takes the remaining steps
             end = passes.cursor.position if is_cut_short else current.end
             passes.cursor.end_pass(end, key.following if goes_on else None)
         if state is not None:

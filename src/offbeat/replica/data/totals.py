@@ -33,7 +33,7 @@ class StepTotals:
     def total(self, name: str) -> float:
         return sum(map(float, self._numbers.get(name, ())), 0.0)
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """For a checkpoint."""
         return {
             "pass": tuple(self.key),
@@ -42,7 +42,7 @@ class StepTotals:
         }
 
     @classmethod
-    def restored(cls, state: dict[str, Any]) -> StepTotals:
+    def from_state_dict(cls, state: dict[str, Any]) -> StepTotals:
         totals = cls(PassKey(*state["pass"]))
         totals.steps = state["steps"]
         totals._numbers.update({name: [total] for name, total in state["totals"].items()})

@@ -28,10 +28,10 @@ class OwnCount:
         """Record a step that tells nothing: it begins a pass, is out of order, or has no new rate."""
         self._steps.clear()
 
-    def is_shown_by(self, position: int, rate: float, knows_step: bool) -> bool:
+    def add_step(self, position: int, lr: float, knows_step: bool) -> bool:
         """Record a step. Returns whether the rates so far follow the worker's own count. ``knows_step``: the script has
         got the number of a step from the run."""
-        self._steps = [*self._steps[-2:], (position, rate)]
+        self._steps = [*self._steps[-2:], (position, lr)]
         if len(self._steps) == 3:
             (p0, r0), (p1, r1), (p2, r2) = self._steps
             if not knows_step:

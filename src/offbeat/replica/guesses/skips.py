@@ -84,7 +84,7 @@ class Skips:
         self._current = self.worker.book.last_begun
         self._thread = threading.get_ident()
         if not self._accumulated:  # a script may keep the gradients of its last step
-            self._gradients.has_grown()
+            self._gradients.check_growth()
         try:
             yield
         finally:
@@ -98,7 +98,7 @@ class Skips:
             self._streak = 0
             return
         self._notice_dropped()
-        if self._gradients.has_grown():
+        if self._gradients.check_growth():
             self._accumulated.append(ticket)
         else:
             self._idle.append(ticket)
@@ -225,12 +225,12 @@ class GradientTrace:
         self._seen: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by index: the gradient and its version
 
     def were_dropped(self) -> bool:
-        """Whether none of the gradients at the last `has_grown` is left."""
+        """Whether none of the gradients at the last `check_growth` is left."""
         gradients = ((self.parameters[k].grad, seen) for k, (seen, _) in self._seen.items())
         # autograd adds into new tensors if they are sparse, or have a graph
         return not any(g is not None and (g is seen() or g.is_sparse or g.requires_grad) for g, seen in gradients)
 
-    def has_grown(self) -> bool:
+    def check_growth(self) -> bool:
         """Whether a gradient is new or was changed since the last call."""
         gradients = {k: p.grad for k, p in enumerate(self.parameters) if p.grad is not None}
         before = self._seen

@@ -82,21 +82,21 @@ def in_force(method: Method, binding: OptimizerBinding) -> str:
     changes = []
     if tempo.rate != 1:
         limit = "up to " * (tempo.rate > binding.gain)  # after a ramp
-        rate = f" ({own * tempo.rate:.3g})" if (own := _initial_rate(binding)) else ""
-        changes.append(f"{limit}{tempo.rate:.3g} times the learning rate{rate}")
+        lr = f" ({own * tempo.rate:.3g})" if (own := _initial_lr(binding)) else ""
+        changes.append(f"{limit}{tempo.rate:.3g} times the learning rate{lr}")
     if tempo.size != 1:
         changes.append(f"its momentum to the power of {tempo.size:g}")
     is_unasked = changes and binding.adapts is None and tempo != Tempo(binding.gain)
     return text + (f", with {' and '.join(changes)}" if changes else "") + UNASKED * bool(is_unasked)
 
 
-def _initial_rate(binding: OptimizerBinding) -> float | None:
+def _initial_lr(binding: OptimizerBinding) -> float | None:
     """The rate that the script has given its optimizer's first group, before any schedule."""
     if binding.rule is None and binding.served is None:
         return None
     group = binding.given.param_groups[0]
-    rate = group.get("max_lr", group.get("initial_lr", group.get("lr")))
-    return None if rate is None else float(rate)
+    lr = group.get("max_lr", group.get("initial_lr", group.get("lr")))
+    return None if lr is None else float(lr)
 
 
 def caveat(method: Method) -> str:

@@ -101,9 +101,9 @@ class OptimizerLockstep:
     def agree(self, mean: Tensor) -> None:
         binding = self._binding
         rows, end = mean.tolist(), len(self._own) + len(binding.tempo)
-        *values, rate, size = map(math.fsum, rows[:end])
-        if not all(map(partial(math.isclose, rel_tol=1e-12), (rate, size), binding.tempo)):
-            binding.tempo = Tempo(rate, size)  # they may count different numbers of workers
+        *values, lr_factor, size = map(math.fsum, rows[:end])
+        if not all(map(partial(math.isclose, rel_tol=1e-12), (lr_factor, size), binding.tempo)):
+            binding.tempo = Tempo(lr_factor, size)  # they may count different numbers of workers
         if binding.rule is not None:
             binding.rule.cache.absent = [k for k, share in enumerate(chain(*rows[end:])) if not share]
             groups = binding.given.param_groups

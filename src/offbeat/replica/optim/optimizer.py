@@ -25,14 +25,14 @@ from ..edits import StepMonitor
 from .combined import CombinedOptimizer
 from .masters import MasterWeights
 from .naming import is_torchs
-from .user_rule import UserRule, has_rates, takes_rule, with_user_optimizer
+from .user_rule import UserRule, has_lrs, takes_rule, with_user_optimizer
 
 BEGUN_WITHOUT = "the run has begun without the settings of this optimizer: leave it out, or start a new run"
 NOTHING_TO_ADAPT = (
     "--adapt changes the script's optimizer, and {} steps by settings of its own here: leave out --adapt, and tune those, "
     "or try --gain"
 )
-NO_RATE_TO_SCALE = (
+NO_LR_TO_SCALE = (
     "--gain {:g}: {} has no constant learning rate that it could multiply. Multiply the method's schedule itself, or pass "
     "an optimizer to the Replica"
 )
@@ -62,17 +62,17 @@ class OptionalOptimizer:
                 f"{len(self.optimizer.optimizers)} optimizers: use a method whose workers take the steps, such as "
                 "LocalSGD"
             )
-        if not has_rates(self.optimizer):
+        if not has_lrs(self.optimizer):
             raise ValueError(
                 f"{kind} takes the steps at the learning rate of {name}, which has lr = None: set it to a number, or "
                 "use a method whose workers take the steps, such as LocalSGD"
             )
         inner = parts_of(method)[-1]
         group, own, default = self.optimizer.param_groups[0], rate_of(method), rate_of(type(inner)())
-        rate = float(group.get("initial_lr", group["lr"]))
-        if not isinstance(own, Schedule) and own not in (default, rate):
+        lr = float(group.get("initial_lr", group["lr"]))
+        if not isinstance(own, Schedule) and own not in (default, lr):
             raise ValueError(
-                f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out the method's, which "
+                f"{kind} has the learning rate {own:g}, and {name} has {lr:g}: leave out the method's, which "
                 "then uses the optimizer's, or make them equal"
             )
         is_plain = type(self.optimizer) is torch.optim.SGD and not any(
@@ -82,7 +82,7 @@ class OptionalOptimizer:
         if not (is_plain or is_users or reason == BEGUN_WITHOUT):
             raise ValueError(reason)
         return (
-            f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and none of its other settings; "
+            f"{kind} takes the steps: it uses the learning rate of {name} ({lr:g}), and none of its other settings; "
             f"{reason}"
         )
 
@@ -202,10 +202,10 @@ class OptimizerBinding:
                 with_settings(self.served, settings)  # here an error reaches the script
                 self.numbers = self.numbers._replace(rate=settings[0][0], settings=settings)
         elif self.rule is None:
-            is_set = self._set_rate(groups, method)
+            is_set = self._set_lr(groups, method)
             if is_set or (tempo.rate != 1 and self.numbers.rate is None):
                 if self.dial is None:
-                    raise ValueError(NO_RATE_TO_SCALE.format(tempo.rate, type(method).__name__))
+                    raise ValueError(NO_LR_TO_SCALE.format(tempo.rate, type(method).__name__))
                 self.dial.value = rate = self.lr * tempo.rate
                 is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
                 self.numbers = self.numbers._replace(rate=rate, scheduled=self.given is None and is_own)
@@ -214,16 +214,16 @@ class OptimizerBinding:
         """Those of each group of the script's optimizer, as a server is to use them."""
         return [row.at_tempo(self.tempo, self.kind == "adaptive") for row in settings_of(self.given)]
 
-    def _set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
+    def _set_lr(self, groups: list[dict[str, Any]], method: Method) -> bool:
         """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.
 
         Raises ``ValueError`` if ``method`` cannot use it.
         """
         lr = float(groups[0]["lr"])
-        if len(groups) > 1 and len(rates := sorted({float(group["lr"]) for group in groups})) > 1:
+        if len(groups) > 1 and len(lrs := sorted({float(group["lr"]) for group in groups})) > 1:
             raise ValueError(
                 f"{type(method).__name__} steps all parameters at one learning rate, and the groups of param_groups "
-                f"have {rates}: give them the same one, or use a method whose workers take the steps, such as LocalSGD"
+                f"have {lrs}: give them the same one, or use a method whose workers take the steps, such as LocalSGD"
             )
         if lr == self.lr:
             return False

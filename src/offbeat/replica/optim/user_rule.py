@@ -145,8 +145,8 @@ class UserRule(Rule):
             moved = flat.read()
         if (lr := self.present_rate()) != cache.lr:  # making new tensors at each step would cost more than adding them
             cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)
-        one, rate = cache.increments
-        return UserRuleState(state.step + one, state.rates + rate, state.resets, ()), moved
+        one, increment = cache.increments
+        return UserRuleState(state.step + one, state.rates + increment, state.resets, ()), moved
 
     def present_rate(self) -> float:
         """The script's learning rate, or 1 if it has none: methods only compare the rates of steps with each other."""
@@ -274,7 +274,7 @@ def _needs_closure(optimizer: Any) -> bool:
     return any(p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in rest)
 
 
-def has_rates(optimizer: Any) -> bool:
+def has_lrs(optimizer: Any) -> bool:
     """Whether each group has a learning rate. One that finds its own, as Adafactor of transformers does, has None."""
     return all(group.get("lr") is not None for group in optimizer.param_groups)
 

@@ -1,4 +1,4 @@
-"""Types of the fields of frames. Their ranges are checked when a frame is decoded."""
+"""Types for the fields of frames and requests. Their ranges are checked when a frame is decoded."""
 
 from typing import Annotated, NamedTuple
 
@@ -13,7 +13,7 @@ Members = list[Count]
 
 
 class Endpoint(NamedTuple):
-    """What a peer offers for averages by a process group."""
+    """How other peers can form a ``torch.distributed`` process group with a peer, in order to average tensors."""
 
     backend: Short
     """``nccl`` or ``gloo``."""

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.done import Done
 from offbeat.runtime.protocol.accounts.jobs import Role
@@ -41,8 +42,8 @@ def new_leases(*workers: int, total: int | None = None) -> Leases:
 
 def draw(leases: Leases, worker: int, opening: Opening, count: int = 1, **how: bool) -> list[tuple[int, int]]:
     """Open a pass and lease minibatches to a worker. Returns the pass and the index of each."""
-    leases.open(worker, opening)
-    return [(lease.number, lease.minibatch) for lease in leases.take(worker, count, **how).leases]
+    PassOpener(leases).open(worker, opening)
+    return [(lease.number, lease.minibatch) for lease in LeaseGranter(leases).take(worker, count, **how).leases]
 
 
 def use(leases: Leases, worker: int) -> None:
@@ -147,9 +148,9 @@ def test_workers_that_are_ahead_of_a_snapshot_complete_its_passes() -> None:
     assert draw(leases, 0, pass_(0), 1) == [(0, 0)]
     use(leases, 0)
     resumed = Leases()
-    resumed.load(leases.state())  # the worker has gone through two passes meanwhile
+    resumed.load_state_dict(leases.state_dict())  # the worker has gone through two passes meanwhile
     resumed.join(0)
-    resumed.repeat(0, [pass_(0), pass_(1)])
+    PassOpener(resumed).repeat(0, [pass_(0), pass_(1)])
     taken = [draw(resumed, 0, pass_(2), 4) for _ in range(3)]
     assert taken == [[(0, 1), (0, 2), (0, 3)], [(1, k) for k in range(4)], [(2, k) for k in range(4)]]
 
@@ -163,7 +164,7 @@ def test_a_late_worker_gets_one_minibatch_of_the_current_pass_for_each_that_is_o
     assert draw(leases, 1, pass_(0), served=False) == [(1, 2)]
     assert draw(leases, 1, pass_(0), served=True) == []
     assert draw(leases, 1, pass_(1), 9, served=False) == [(1, 3)]
-    assert leases.take(1, 1, served=True) == Grant([])
+    assert LeaseGranter(leases).take(1, 1, served=True) == Grant([])
 
 
 def test_workers_without_minibatches_do_not_wait_for_each_other() -> None:
@@ -171,14 +172,14 @@ def test_workers_without_minibatches_do_not_wait_for_each_other() -> None:
     assert draw(leases, 0, pass_(0), 9) == [(0, k) for k in range(4)]
     leases.join(1)
     for worker, wait in ((1, True), (0, False)):
-        leases.open(worker, pass_(0))
-        assert leases.take(worker, 1, served=False) == Grant([], wait=wait)
+        PassOpener(leases).open(worker, pass_(0))
+        assert LeaseGranter(leases).take(worker, 1, served=False) == Grant([], wait=wait)
     draw(leases, 0, pass_(1))
-    leases.open(1, pass_(0))
-    assert leases.take(1, 1, served=False).leases == [Lease(COUNTED, 1, 1)]
+    PassOpener(leases).open(1, pass_(0))
+    assert LeaseGranter(leases).take(1, 1, served=False).leases == [Lease(COUNTED, 1, 1)]
     leases.leave(0)
-    leases.open(1, pass_(1))
-    assert not leases.take(1, 1, served=False).wait
+    PassOpener(leases).open(1, pass_(1))
+    assert not LeaseGranter(leases).take(1, 1, served=False).wait
 
 
 @pytest.mark.parametrize(
@@ -195,9 +196,9 @@ def test_workers_without_minibatches_do_not_wait_for_each_other() -> None:
 )
 def test_a_pass_that_differs_from_that_of_other_workers_is_refused(opening: Opening, why: str) -> None:
     leases = new_leases(0, 1)
-    leases.open(0, pass_(3))
+    PassOpener(leases).open(0, pass_(3))
     with pytest.raises(ValueError, match=why):
-        leases.open(1, opening)
+        PassOpener(leases).open(1, opening)
     assert not Dispatcher(leases).answer(0, LeaseRequest(pass_(9, None, "stream a"))).bulletin.refused
     assert (
         "begins with another item"
@@ -213,7 +214,7 @@ def test_a_pass_ends_for_all_workers_where_one_has_found_its_end() -> None:
     leases.give_back(1, [Lease(COUNTED, 0, 4), Lease(COUNTED, 0, 5)])
     assert Dispatcher(leases).answer(0, LeaseRequest(pass_(0, None), minibatches=5)).leases == []
     resumed = Leases()
-    resumed.load(leases.state())
+    resumed.load_state_dict(leases.state_dict())
     assert resumed.passes[COUNTED, 0].end == 4
     use(leases, 0)
     use(leases, 1)
@@ -243,15 +244,15 @@ def test_a_minibatch_that_has_failed_twice_is_set_aside() -> None:
 
 def test_the_epoch_advances_when_all_its_passes_are_over() -> None:
     leases = new_leases(0)
-    assert leases.epoch() == 0
-    leases.open(0, pass_(3, series=0))
-    assert leases.epoch() == 3
-    leases.take(0, 4)
+    assert leases.passes.epoch() == 0
+    PassOpener(leases).open(0, pass_(3, series=0))
+    assert leases.passes.epoch() == 3
+    LeaseGranter(leases).take(0, 4)
     use(leases, 0)
-    assert leases.epoch() == 4
-    leases.open(0, pass_(3, series=1))
-    assert leases.epoch() == 3
-    leases.open(0, pass_(9))  # which belongs to no epoch
+    assert leases.passes.epoch() == 4
+    PassOpener(leases).open(0, pass_(3, series=1))
+    assert leases.passes.epoch() == 3
+    PassOpener(leases).open(0, pass_(9))  # which belongs to no epoch
     assert Dispatcher(leases).answer(0, AskEpoch()).epoch == 3
 
 
@@ -274,7 +275,7 @@ def test_memory_does_not_grow_with_minibatches_or_with_passes() -> None:
     for _ in range(1000):
         draw(leases, 0, TASK)
         use(leases, 0)
-    assert len(str(leases.state())) < 200 * KEPT
+    assert len(str(leases.state_dict())) < 200 * KEPT
     assert not leases.held_by(0)
 
 
@@ -291,7 +292,7 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
     pass_of: dict[int, int] = {}  # the pass of each living worker
     served: dict[int, bool] = {}
     completed: dict[int, list[Opening]] = {}  # by each worker
-    saved = leases.state(), counts.copy()
+    saved = leases.state_dict(), counts.copy()
     failing = {(rng.randrange(PASSES), rng.randrange(LENGTH)) for _ in range(2)}
     ended = False
     while not ended:
@@ -306,8 +307,8 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
         held = leases.held_by(worker)
         match rng.choices(["take", "use", "die", "snapshot", "kill", "break"], [6, 6, 0.15, 0.2, 0.1, breaks])[0]:
             case "take":
-                leases.open(worker, pass_(pass_of[worker], LENGTH))
-                grant = leases.take(worker, rng.randint(1, 3), served[worker])
+                PassOpener(leases).open(worker, pass_(pass_of[worker], LENGTH))
+                grant = LeaseGranter(leases).take(worker, rng.randint(1, 3), served[worker])
                 served[worker] |= bool(grant.leases)
                 if not grant.leases and not held and not grant.wait:
                     completed[worker].append(pass_(pass_of[worker], LENGTH))
@@ -322,13 +323,13 @@ def schedule(seed: int, breaks: float) -> Counter[tuple[int, int]]:
                 assert leases.leave(worker) == len(held)
                 del pass_of[worker]
             case "snapshot":
-                saved = leases.state(), counts.copy()
+                saved = leases.state_dict(), counts.copy()
             case "kill":  # the host; living workers join the new one
                 leases, counts = Leases(), saved[1].copy()
-                leases.load(saved[0])
+                leases.load_state_dict(saved[0])
                 for living in pass_of:
                     leases.join(living)
-                    leases.repeat(living, completed[living])
+                    PassOpener(leases).repeat(living, completed[living])
             case "break":
                 leases.give_back(worker, held)
                 pass_of[worker], served[worker] = pass_of[worker] + 1, False
@@ -360,9 +361,9 @@ def test_the_number_of_epochs_determines_the_number_of_minibatches() -> None:
     assert leases.expected is None
     Dispatcher(leases).answer(0, AskEpoch(3))
     assert leases.expected is None
-    leases.open(0, Opening(0, 0, 10, "order"))
+    PassOpener(leases).open(0, Opening(0, 0, 10, "order"))
     assert leases.expected == 30
-    leases.open(0, Opening(1, 0, 4, "order"))
+    PassOpener(leases).open(0, Opening(1, 0, 4, "order"))
     assert leases.expected == 42
     Dispatcher(leases).answer(0, AskEpoch(5))  # a resumed run may have more epochs
     assert leases.expected == 70
@@ -372,10 +373,10 @@ def test_the_number_of_epochs_determines_the_number_of_minibatches() -> None:
     bounded, counted = Leases(25), Leases()
     for one in (bounded, counted):
         one.join(0)
-        one.open(0, Opening(-1, 0, 10, "order"))
+        PassOpener(one).open(0, Opening(-1, 0, 10, "order"))
     assert (bounded.expected, counted.expected) == (25, None)
     Dispatcher(bounded).answer(0, AskEpoch(3))
-    bounded.open(0, Opening(0, 0, 10, "order"))
+    PassOpener(bounded).open(0, Opening(0, 0, 10, "order"))
     assert bounded.expected == 25
 
 
@@ -390,8 +391,8 @@ def test_a_run_whose_minibatches_are_used_up_stays_in_its_epoch() -> None:
     assert (answer.epoch, answer.stopped, answer.complete) == (1, False, True)
     for epoch in range(2, 5):
         assert draw(leases, 0, pass_(epoch, series=0)) == []
-    assert leases.epoch() == 1
-    resumed.load(leases.state())
+    assert leases.passes.epoch() == 1
+    resumed.load_state_dict(leases.state_dict())
     resumed.join(0)
     assert Dispatcher(resumed).answer(0, AskEpoch()) == RunEpoch(epoch=1, bulletin=Bulletin(role=Role.STEPS, left=6))
     assert draw(resumed, 0, pass_(1, series=0), 4) == [(1, 2), (1, 3)]
@@ -405,14 +406,14 @@ def test_minibatches_used_before_the_run_are_skipped_once() -> None:
     opening = Opening(0, 3, 10, "order")
     Dispatcher(leases).answer(0, SkipFirst(opening, 4))
     assert leases.expected == 16
-    assert [lease.minibatch for lease in leases.take(0, 2).leases] == [4, 5]
+    assert [lease.minibatch for lease in LeaseGranter(leases).take(0, 2).leases] == [4, 5]
     Dispatcher(leases).answer(1, SkipFirst(opening, 7))
-    assert [lease.minibatch for lease in leases.take(1, 1).leases] == [6]
+    assert [lease.minibatch for lease in LeaseGranter(leases).take(1, 1).leases] == [6]
     whole = Leases()
     whole.join(0)
     Dispatcher(whole).answer(0, SkipFirst(Opening(0, 0, 10, "order"), 99))
     assert whole.passes.is_over((0, 0))
-    assert whole.epoch() == 1
+    assert whole.passes.epoch() == 1
     Dispatcher(leases).answer(0, SkipFirst(Opening(0, 4, 10, "order"), -1))
     assert leases.passes[0, 4].next == 0
 
@@ -420,10 +421,10 @@ def test_minibatches_used_before_the_run_are_skipped_once() -> None:
 def test_a_checkpoint_does_not_move_a_run_whose_snapshot_has_only_its_start() -> None:
     leases, resumed = new_leases(0), Leases()
     draw(leases, 0, pass_(0, series=0))
-    resumed.load(leases.state())
+    resumed.load_state_dict(leases.state_dict())
     resumed.join(0)
     resumed.continue_from(Done(series=0, passes=3, length=4, rests=()))
-    assert (resumed.epoch(), resumed.skipped) == (0, 0)
+    assert (resumed.passes.epoch(), resumed.skipped) == (0, 0)
 
 
 def test_a_worker_that_is_ahead_waits_for_the_others_and_alone_repeats_what_nobody_has_opened() -> None:
@@ -432,7 +433,7 @@ def test_a_worker_that_is_ahead_waits_for_the_others_and_alone_repeats_what_nobo
     use(leases, 0)
     ahead = LeaseRequest(pass_(3, series=0), 4)
     assert dispatcher.answer(1, ahead).bulletin.waits
-    assert leases.epoch() == 0
+    assert leases.passes.epoch() == 0
     dispatcher.leave(0)
     numbers = []
     while granted := dispatcher.answer(1, ahead).leases:
@@ -454,18 +455,18 @@ def test_a_stopped_run_leases_nothing_even_after_a_resume() -> None:
     leases, resumed = Leases(), Leases()
     for worker in (0, 1):
         leases.join(worker)
-        leases.open(worker, Opening(0, 0, 10, "order"))
-    held = leases.take(1, 2).leases
+        PassOpener(leases).open(worker, Opening(0, 0, 10, "order"))
+    held = LeaseGranter(leases).take(1, 2).leases
     assert not Dispatcher(leases).answer(0, AskEpoch()).stopped
     Dispatcher(leases).answer(0, StopRun())
     leases.use(1, held)
     assert leases.used == 2
-    assert leases.take(1, 2) == Grant([])
+    assert LeaseGranter(leases).take(1, 2) == Grant([])
     assert Dispatcher(leases).answer(1, AskEpoch()).stopped
-    resumed.load(leases.state())
+    resumed.load_state_dict(leases.state_dict())
     resumed.join(0)
-    resumed.open(0, Opening(0, 0, 10, "order"))
-    assert resumed.take(0, 1) == Grant([])
+    PassOpener(resumed).open(0, Opening(0, 0, 10, "order"))
+    assert LeaseGranter(resumed).take(0, 1) == Grant([])
 
 
 def test_a_reserve_is_at_most_an_equal_share_of_what_is_left() -> None:
@@ -518,7 +519,7 @@ def test_equal_workers_end_a_run_together_although_one_asks_for_a_larger_reserve
 def test_a_resumed_run_knows_its_length_in_the_pass_that_it_continues() -> None:
     before, after, opening = Leases(), Leases(), Opening(0, 0, 10, "a loader")
     for leases in before, after:
-        leases.load(before.state())
+        leases.load_state_dict(before.state_dict())
         leases.join(0)
         Dispatcher(leases).answer(0, AskEpoch(3))
         Dispatcher(leases).answer(0, LeaseRequest(opening, minibatches=2))
@@ -550,7 +551,7 @@ def test_that_forecast_comes_back_after_a_resume() -> None:
     draw(before, 0, only, 3)
     use(before, 0)
     leases = Leases()
-    leases.load(before.state())
+    leases.load_state_dict(before.state_dict())
     leases.join(0)
     assert draw(leases, 0, only) == [(0, 3)]
     assert leases.foreseen == 4

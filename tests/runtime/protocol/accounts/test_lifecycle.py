@@ -2,6 +2,7 @@
 
 import pytest
 
+from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.lifecycle import MAIN_PATIENCE, End, RunLifecycle
 from offbeat.runtime.protocol.accounts.minibatches import Opening
@@ -23,23 +24,23 @@ def new_lifecycle(joined=(), has_launcher=True):
 def train(lifecycle, worker, minibatches):
     """Let a worker use a given number of the two minibatches of the run, and leave."""
     lifecycle.leases.join(worker)
-    lifecycle.leases.open(worker, Opening(0, 0, 2, "order"))
-    lifecycle.leases.use(worker, lifecycle.leases.take(worker, minibatches).leases)
+    PassOpener(lifecycle.leases).open(worker, Opening(0, 0, 2, "order"))
+    lifecycle.leases.use(worker, LeaseGranter(lifecycle.leases).take(worker, minibatches).leases)
     lifecycle.leases.leave(worker)
 
 
 def test_only_other_workers_wait_for_the_start_and_only_until_it():
     lifecycle = new_lifecycle({1})
-    assert [lifecycle.holds_back(worker, 0.0) for worker in (0, 1)] == [False, True]
+    assert [lifecycle.try_hold_back(worker, 0.0) for worker in (0, 1)] == [False, True]
     assert lifecycle.end(0.0, 0) is End.AWAITS_START
     lifecycle.begin()
-    assert (lifecycle.holds_back(1, 1.0), lifecycle.end(1.0, 0)) == (False, End.TRAINING)
+    assert (lifecycle.try_hold_back(1, 1.0), lifecycle.end(1.0, 0)) == (False, End.TRAINING)
 
 
 def test_the_workers_of_a_task_are_all_alike():
     lifecycle = new_lifecycle()
     lifecycle.has_main = False
-    assert not lifecycle.holds_back(1, 0.0)
+    assert not lifecycle.try_hold_back(1, 0.0)
 
 
 @pytest.mark.parametrize(

@@ -63,8 +63,8 @@ def test_a_machine_gets_its_seat_back_and_a_namesake_another_one() -> None:
 def test_a_resumed_run_keeps_the_seats_that_its_own_workers_leave_free_and_checks_them_again() -> None:
     seats = Seats()
     seats.take("host", 2, (), ()).is_checked = True
-    seats.restore({"host": (0, 1), "near": (1, 1), "far": (2, 2)})
-    assert seats.content() == {"host": (0, 2), "far": (2, 2)}
+    seats.load_state_dict({"host": (0, 1), "near": (1, 1), "far": (2, 2)})
+    assert seats.state_dict() == {"host": (0, 2), "far": (2, 2)}
     assert [seats.seat_of(worker) is not None for worker in (1, 2, None)] == [True, False, False]
 
 

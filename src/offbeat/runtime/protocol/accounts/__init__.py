@@ -1,4 +1,18 @@
-"""The accounts of a run: which machines take part, who has which minibatch, what is done, and when the run is complete.
+"""The host's bookkeeping: which workers take part, who holds which minibatch, what is done, and when the run is complete.
 
-Workers read and change them by `requests`, which the `dispatcher` answers. Nothing here knows a frame or a model.
+    minibatches.py  the names of passes and minibatches. Read this first.
+    roster.py       what the host knows about each worker
+    pass_table.py   what it knows about each pass over the data
+    leases.py       who holds which minibatch, and how many are used
+    allocation.py   the rules by which workers open passes and get minibatches
+    lead_limit.py   keeps the other workers near the main one while that saves or evaluates
+    lifecycle.py    whether the run has begun, and when it is complete
+    samples.py      compares the workers' data sets
+    seats.py        the machines that have joined by an invitation
+    notes.py        small values that restarted workers must know
+    sums.py         totals over all workers, such as those of `Replica.reduce`
+    jobs.py         the jobs of helpers in shared steps
+
+Workers read and change these accounts by `requests`, which the `dispatcher` answers. Nothing here does any I/O, or
+knows a frame or a model.
 """

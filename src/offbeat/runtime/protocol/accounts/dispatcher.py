@@ -1,4 +1,4 @@
-"""Answers the `requests` of workers: each goes to the part of the host that owns its job. No input or output."""
+"""Answers the `requests` of workers, by passing each to the part of the accounts that it concerns. It does no I/O."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import astuple
@@ -8,6 +8,7 @@ from ...._base.log import printable
 from ....errors import RunRefused
 from ....storage.lineage import CheckpointLine
 from . import requests as r
+from .allocation import LeaseGranter, PassOpener
 from .done import Tallies
 from .epoch_sums import EpochSums
 from .jobs import Role
@@ -27,10 +28,16 @@ MOST_LACKING = 16
 
 
 class Dispatcher:
-    """All that a run keeps for the scripts of its workers. ``leases`` are the run's."""
+    """Owns all the accounts that a run keeps for its workers' scripts, and answers their requests.
+
+    A host has one, and so has a worker that runs without a host. A host replaces the callbacks `name_of`, `role_of` and
+    `try_hold_back`, whose defaults suit a lone worker.
+    """
 
     def __init__(self, leases: Leases) -> None:
         self.leases = leases
+        self.opener = PassOpener(leases)
+        self.granter = LeaseGranter(leases)
         self.notes = Notes(TABLE)
         self.origins = Origins(leases.passes)
         self.name_of: Callable[[int], str] = "worker {}".format  # in notices; a host adds the worker's machine
@@ -41,7 +48,7 @@ class Dispatcher:
         self.tallies = Tallies()
         self.line = CheckpointLine()
         self.shared_rates: SharedRates | None = None  # the newest that a script has set
-        self.holds_back: Callable[[int], bool] = lambda worker: False  # see `RunLifecycle.holds_back`
+        self.try_hold_back: Callable[[int], bool] = lambda worker: False  # see `RunLifecycle.try_hold_back`
         self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
         self.may_wait = True  # whether the method lets the others train while one worker does not
         self._barrier: tuple[PassKey, int] | None = None  # the main worker's last `PassBarrier`
@@ -61,12 +68,15 @@ class Dispatcher:
         self._finished.pop(worker, None)
         return self.leases.leave(worker)
 
-    def learn_rates(self, rates: SharedRates | None) -> None:
+    def learn_rates(self, lrs: SharedRates | None) -> None:
         """Keep the learning rates that a worker reports, unless the run has newer ones."""
-        self.shared_rates = newer(self.shared_rates, rates)
+        self.shared_rates = newer(self.shared_rates, lrs)
 
     def answer[A: r.Response](self, worker: int, request: r.HostRequest[A]) -> A:
-        """Carry out the request of a worker that has joined, and return the answer."""
+        """Carry out the request of a worker that has joined, and return the answer.
+
+        A refusal is not raised. It is in the answer's `Bulletin`, as is the order to wait and ask again.
+        """
         try:
             self.leases.take_back(worker, request.handback)
             if isinstance(request, r.RefuseRun):
@@ -78,17 +88,17 @@ class Dispatcher:
             self._finished.setdefault(worker, []).extend(request.handback.finished)
             if worker == MAIN and _is_progress(request):
                 self.lead_limit.note_progress()
-            if self._must_wait(worker, request):
+            if self._try_hold(worker, request):
                 return request.answer_kind(bulletin=r.Bulletin(waits=True))
             if isinstance(request, r.CompareData) and worker == MAIN:
                 self._check_restart(request)
             if (opening := opened_by(request)) is not None:
-                self.leases.repeat(worker, self._finished.pop(worker))
-                self.leases.open(worker, opening)
+                self.opener.repeat(worker, self._finished.pop(worker))
+                self.opener.open(worker, opening)
                 if worker == MAIN:
                     self.main_passes.open(opening)
                 wants_more = isinstance(request, r.LeaseRequest)
-                if wants_more and self.lead_limit.holds_within(worker, opening):
+                if wants_more and self.lead_limit.try_hold_within(worker, opening):
                     return request.answer_kind(bulletin=r.Bulletin(waits=True))
             answer = cast(A, self._carry_out(worker, cast(r.AnyRequest, request)))
         except ValueError as error:
@@ -107,23 +117,27 @@ class Dispatcher:
             self.samples.require_same(opening.series, opening.number, opening.length, request.sample)
         elif request.after_restart == "accept":
             self.samples.drop(opening.series)
-            self.leases.replace_data(opening)
+            self.opener.replace_data(opening)
 
-    def _must_wait(self, worker: int, request: r.HostRequest[Any]) -> bool:
-        """Whether a request would decide the run's start in the place of worker 0, or move the run on to a later pass."""
+    def _try_hold(self, worker: int, request: r.HostRequest[Any]) -> bool:
+        """Make a worker wait if its request comes too early, and return whether it must.
+
+        That is the case if the request would decide the run's start in the place of worker 0, or move the run on to a
+        later pass.
+        """
         leases = self.leases
         opening = opened_by(request)
         decides = isinstance(request, r.AskEpoch | r.ContinueFrom | r.AskOrigin | r.AskMainPass)
         decides |= getattr(request, "keeps_earlier", False)
         if isinstance(request, r.AskDone):
             decides = request.awaits_main
-        if (opening or decides) and self.holds_back(worker):
+        if (opening or decides) and self.try_hold_back(worker):
             self._held_back.add(worker)
             return True
         self._held_back.discard(worker)
         stay = leases.roster.stay(worker)
         if isinstance(request, r.AddPart):
-            stay.is_ahead = leases.is_ahead(worker, request.part.key)
+            stay.is_ahead = self.opener.is_ahead(worker, request.part.key)
         if isinstance(request, r.AskMainPass) or (isinstance(request, r.AskOrigin) and request.offer):
             key = PassKey(request.series, request.number)
             is_known = key in self.main_passes if isinstance(request, r.AskMainPass) else self.origins.of(key)
@@ -133,8 +147,8 @@ class Dispatcher:
             return stay.is_ahead
         if opening is None:
             return False
-        stay.is_ahead = leases.is_ahead(worker, opening.key) and self._will_be_reached(worker)
-        return stay.is_ahead or self.lead_limit.holds_before(worker, opening.key)
+        stay.is_ahead = self.opener.is_ahead(worker, opening.key) and self._will_be_reached(worker)
+        return stay.is_ahead or self.lead_limit.try_hold_before(worker, opening.key)
 
     def _is_to_help(self, worker: int) -> bool:
         return self.role_of(worker) in (Role.HELPS, Role.CALLED)
@@ -179,20 +193,21 @@ class Dispatcher:
         leases = self.leases
         match request:
             case r.LeaseRequest():
-                grant = leases.grant(worker, request, self.lead_limit.allowance(worker))
+                grant = self.granter.grant(worker, request, self.lead_limit.allowance(worker))
                 if grant.leases:  # they are all of one pass
                     self.sums.note_taker(grant.leases[0].key, worker)
                 return grant
             case r.AskPlace(opening):
-                return leases.place(opening)
+                pass_ = leases.passes.get(opening.key)
+                return r.PassPlace(opening.first if pass_ is None else pass_.first)
             case r.EndPass(opening, length):
-                leases.end(opening.key, length)
+                leases.passes.shorten(opening.key, length)
                 if worker == MAIN:
                     self.main_passes.end(opening, length)
             case r.SkipFirst(opening, minibatches, is_start):
-                leases.skip(opening.key, 0 if is_start and leases.has_begun else minibatches)
+                self.opener.skip(opening.key, 0 if is_start and leases.has_begun else minibatches)
             case r.KeepLast(opening):
-                leases.keep_last(opening.key)
+                leases.passes.keep_last(opening.key)
             case r.AskMainPass(series, number):
                 main = self.main_passes.of(PassKey(series, number)) if self._is_to_help(worker) else r.MainPass()
                 main.is_over = leases.passes.is_over(PassKey(series, number))
@@ -203,7 +218,7 @@ class Dispatcher:
                 return r.Noted(bulletin=r.Bulletin(warning=warning))
             case r.AskEpoch(epochs):
                 leases.expect_epochs(epochs)
-                return r.RunEpoch(leases.epoch(), leases.stopped, complete=leases.left <= 0)
+                return r.RunEpoch(leases.passes.epoch(), leases.stopped, complete=leases.left <= 0)
             case r.StayNear(slack):
                 self.lead_limit.tie(slack)
             case r.StopRun():
@@ -225,8 +240,8 @@ class Dispatcher:
             case r.WriteNote(name, text, keeps_earlier):
                 warning = self.notes.write(name, text, keeps_earlier)
                 return r.NoteText("" if warning else self.notes.read(name), bulletin=r.Bulletin(warning=warning))
-            case r.ShareRates(rates):
-                self.learn_rates(None if worker in leases.helpers else rates)
+            case r.ShareRates(lrs):
+                self.learn_rates(None if worker in leases.helpers else lrs)
             case r.AddPart(part):
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.Tell(text, is_lacking):
@@ -255,14 +270,14 @@ class Dispatcher:
         return r.Noted()
 
     def complete(self, bulletin: r.Bulletin, worker: int) -> None:
-        """Add what each answer to ``worker`` says about the run."""
+        """Fill in the facts about the run that every answer to ``worker`` carries."""
         bulletin.refused = bulletin.refused or self.samples.refusal(worker)
         bulletin.shared_rates = self.shared_rates
         bulletin.others = self.tallies.of_others(worker)
         bulletin.wants_sample = self.samples.wants(worker)
-        bulletin.front = self.leases.front(worker)
+        bulletin.front = self.granter.front(worker)
         if bulletin.front is not None:
-            bulletin.round = self.leases.round(worker)
+            bulletin.round = self.granter.round(worker)
         if worker == MAIN and (total := self.leases.foreseen) is not None:
             bulletin.left = max(0, total - self.leases.used)
         bulletin.slips = self.lead_limit.slips
@@ -271,24 +286,24 @@ class Dispatcher:
         bulletin.has_other_data = worker in self.samples.other_helpers
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)
 
-    def state(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """The state for a snapshot."""
-        return self.leases.state() | {
+        return self.leases.state_dict() | {
             "notes": dict(self.notes.texts),
-            "origins": self.origins.state(),
-            "samples": self.samples.state(),
-            "tallies": self.tallies.state(),
+            "origins": self.origins.state_dict(),
+            "samples": self.samples.state_dict(),
+            "tallies": self.tallies.state_dict(),
             "line": astuple(self.line),
             "rates": self.shared_rates and tuple(self.shared_rates),
         }
 
-    def load(self, state: dict[str, Any]) -> None:
-        """Continue from a `state`, without any worker."""
-        self.leases.load(state)
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from a `state_dict`, without any worker."""
+        self.leases.load_state_dict(state)
         self.notes.texts = dict(state["notes"])
-        self.origins.load(state["origins"])
-        self.samples.load(state["samples"])
-        self.tallies.load(state["tallies"])
+        self.origins.load_state_dict(state["origins"])
+        self.samples.load_state_dict(state["samples"])
+        self.tallies.load_state_dict(state["tallies"])
         self.line = CheckpointLine(*state["line"])
         self.shared_rates = SharedRates(*state["rates"]) if state["rates"] else None
 

@@ -10,7 +10,7 @@ from ..fields import Count, Short
 
 
 class Rest(NamedTuple):
-    """What is left of an unfinished pass. The fields are those of `SavedPass`."""
+    """What is left of an unfinished pass, as a script's own checkpoint stores it. The fields are as in `SavedPass`."""
 
     number: Count
     length: Count | None
@@ -22,7 +22,7 @@ class Rest(NamedTuple):
 
 
 class Done(NamedTuple):
-    """The minibatches of one series of passes that are in the run's model. A script's own checkpoint keeps them."""
+    """Which minibatches of one series of passes are in the run's model. A script's own checkpoint stores this."""
 
     series: int
     passes: Count  # all before this number are done, except for the `rests`
@@ -42,7 +42,7 @@ class Done(NamedTuple):
 
     @property
     def extent(self) -> tuple[int, int]:
-        """Grows as the run goes on."""
+        """A sort key that grows as the run goes on, by which a checkpoint is compared with the run."""
         return self.passes, -sum((rest.length or rest.next) - rest.next + len(rest.left) for rest in self.rests)
 
 
@@ -71,7 +71,7 @@ class Tally(NamedTuple):
 
 
 class Tallies:
-    """The totals of each worker of a run."""
+    """The host's running `Tally` for each worker of a run."""
 
     def __init__(self) -> None:
         self._by_worker: dict[int, Tally] = {}
@@ -86,10 +86,10 @@ class Tallies:
         """The totals of all workers but this one."""
         return Tally.total(tally for other, tally in self._by_worker.items() if other != worker)
 
-    def state(self) -> dict[int, tuple[float, ...]]:
-        """For a snapshot."""
+    def state_dict(self) -> dict[int, tuple[float, ...]]:
+        """The totals by worker, as a snapshot stores them."""
         return {worker: tuple(tally) for worker, tally in self._by_worker.items()}
 
-    def load(self, state: Mapping[int, Sequence[float]]) -> None:
-        """Take the totals in a `state`."""
+    def load_state_dict(self, state: Mapping[int, Sequence[float]]) -> None:
+        """Take the totals in a `state_dict`."""
         self._by_worker = {worker: Tally(*tally) for worker, tally in state.items()}

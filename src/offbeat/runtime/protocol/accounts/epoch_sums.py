@@ -1,4 +1,8 @@
-"""Numbers that workers have added up over their shares of a pass, for `Replica.reduce`."""
+"""Totals over all workers, which the host adds up because no single worker sees all minibatches.
+
+`EpochSums` has the sums of `Replica.reduce`, to which each worker sends its `Part` after a pass. `Tallies` has the
+running totals of steps, losses and tokens that a Trainer logs.
+"""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -16,7 +20,7 @@ LIMIT = 1 << 63
 
 
 class Part(NamedTuple):
-    """One worker's part of a sum."""
+    """One worker's contribution to a sum over a pass."""
 
     key: PassKey  # of the pass
     label: Annotated[str, Meta(max_length=200)]  # which sum of that pass this is
@@ -29,7 +33,7 @@ class Part(NamedTuple):
 
 
 class Whole(NamedTuple):
-    """The sum of the parts that have arrived."""
+    """A sum over a pass, as far as the workers' parts have arrived."""
 
     minibatches: float  # that it covers
     numbers: tuple[int | float, ...]
@@ -40,7 +44,7 @@ class Whole(NamedTuple):
 
 
 class EpochSums:
-    """The parts of the last `KEPT` sums."""
+    """Collects the workers' parts of the last `KEPT` sums, and works out whose part is still to come."""
 
     def __init__(self) -> None:
         self._parts: dict[tuple[PassKey, str], dict[int, Part]] = {}
@@ -67,8 +71,14 @@ class EpochSums:
             del self._takers[next(iter(self._takers))]
 
     def add(self, worker: int, part: Part, present: Iterable[int]) -> Whole:
-        """The sum of all parts so far, in which this one replaces an earlier one of ``worker``. The ``present`` workers
-        have not gone beyond the pass. Raises ``ValueError`` if the parts have different lengths."""
+        """Store a worker's ``part``, in the place of any earlier one of that worker, and return the sum so far.
+
+        Args:
+            present: The workers that have not gone beyond the pass, so that their parts may still come.
+
+        Raises:
+            ValueError: Another worker's part has another count of numbers.
+        """
         parts = self._parts.setdefault((part.key, part.label), {})
         for other, theirs in parts.items():
             if other != worker and len(theirs.numbers) != len(part.numbers):

@@ -1,11 +1,11 @@
 """`LeadLimit`: keeps the other workers near the main one, so that its script misses none of its checkpoints.
 
-The main worker takes no step while it saves or evaluates. The others train on, but wait before the run's model would be
-too late for its next file:
+The main worker takes no step while it saves or evaluates. The others train on, but they wait before the run's model
+would be too far advanced for the main worker's next file:
 
 - They begin no epoch until the main worker has come to the one before.
-- They take `LeadLimit.slack` minibatches after its last sign of progress. Each may finish `ROUNDS` rounds in any case, so
-  that long rounds on a slow link are not cut short.
+- They take at most `LeadLimit.slack` minibatches after its last sign of progress. Each may finish `ROUNDS` rounds in any
+  case, so that long rounds on a slow link are not cut short.
 
 Nobody waits for a main worker that is away, or that waits for the others itself.
 """
@@ -23,7 +23,7 @@ PATIENCE = 3600.0
 
 
 class LeadLimit:
-    """Of a run with these ``leases``. It holds nobody until a script asks for that: see `StayNear`."""
+    """Decides when a worker must wait for the main one. It holds nobody until a script sends `StayNear`."""
 
     def __init__(self, leases: Leases) -> None:
         self.now: Callable[[], float] = lambda: 0.0  # a host sets its clock
@@ -37,7 +37,7 @@ class LeadLimit:
         self._taut_since = math.inf
 
     def tie(self, slack: int | None) -> None:
-        """See `StayNear`."""
+        """Turn the limit on. ``slack`` is how many minibatches the others may lead by; None: only epochs count."""
         self.is_tied = True
         if slack is not None:
             self.slack = min(self.slack, max(slack, NEAR))
@@ -79,15 +79,15 @@ class LeadLimit:
         held = sum(len(other.held) for other in self._roster.others(MAIN).values())
         return max(0, self.slack - self._lead - held)
 
-    def holds_before(self, worker: int, key: PassKey) -> bool:
-        """Whether a worker must wait before it opens a pass. It does from now on."""
+    def try_hold_before(self, worker: int, key: PassKey) -> bool:
+        """Hold a worker back if it is too early for it to open the pass ``key``. Returns whether it must wait."""
         if not (key.is_first_of_epoch and self._binds(worker)):
             return False
         main_epoch = self._roster.stay(MAIN).reached.get(EPOCHS, -1)
         return self._hold(worker, main_epoch < self._leases.passes.newest(EPOCHS) < key.number)
 
-    def holds_within(self, worker: int, opening: Opening) -> bool:
-        """Whether a worker must wait for its next minibatch of the pass that it has opened. It does from now on."""
+    def try_hold_within(self, worker: int, opening: Opening) -> bool:
+        """Hold a worker back if it may have no more minibatches of its pass for now. Returns whether it must wait."""
         if not self._binds(worker):
             return False
         passes = self._leases.passes
@@ -101,6 +101,7 @@ class LeadLimit:
         return is_due
 
     def _binds(self, worker: int) -> bool:
+        """Whether the limit applies to ``worker`` at present."""
         main = self._roster[MAIN].stay
         if worker == MAIN or main is None or main.is_ahead:
             return False

@@ -1,8 +1,10 @@
-"""The course of a run: whether it has begun, for whom it waits, and when it is complete. Only `RunLifecycle.end` decides that.
+"""The course of a run: whether it has begun, for whom it waits, and when it is complete.
 
-Worker 0 is the *main* worker of a run of scripts. Its script gives the run its start, and saves the result.
+Worker 0 is the *main* worker of a run of scripts. Its script decides where the run starts, for example by loading a
+checkpoint, and saves the result. So the other workers wait until it has begun. From then on, `ContinueFrom` and a
+`SkipFirst` with ``is_start`` change nothing.
 
-Once it has begun, `ContinueFrom` and a `SkipFirst` with ``is_start`` change nothing.
+Only `RunLifecycle.end` decides whether a run is complete.
 """
 
 import math
@@ -18,7 +20,7 @@ MAIN_PATIENCE = 3600.0
 
 
 class End(StrEnum):
-    """What the end of a run waits for. A launcher acts on it."""
+    """The state of a run with respect to its end. The host reports it to the launcher, which acts on it."""
 
     AWAITS_START = auto()  # other workers wait until the main one begins
     TRAINING = auto()  # the workers that are joined, or else any that may come
@@ -28,8 +30,15 @@ class End(StrEnum):
 
 
 class RunLifecycle:
-    """Of a run with these ``leases`` and ``joined`` workers, from the time ``now`` on. ``resumed``: an earlier process
-    has hosted it."""
+    """Keeps track of which workers have finished or are lost, and decides from that when the run ends.
+
+    Args:
+        config: The settings of the run.
+        leases: The run's accounts of minibatches.
+        joined: A live view of the workers that are connected.
+        now: The present time, in seconds.
+        resumed: Whether an earlier process has hosted the run, so that its workers may come back.
+    """
 
     def __init__(self, config: RunConfig, leases: Leases, joined: Collection[int], now: float, resumed: bool) -> None:
         self.config = config
@@ -47,22 +56,26 @@ class RunLifecycle:
 
     @property
     def launched_with_guests(self) -> set[int]:
-        """The launched workers of a run with an invitation. They may have joined after the last snapshot."""
+        """All launched workers if the run has an invitation, and else none.
+
+        They may have joined after the last snapshot, so a resumed host expects them back.
+        """
         return set(range(self.config.workers if self.config.has_invitation else 0))
 
-    def holds_back(self, worker: int, now: float) -> bool:
-        """Whether a worker must wait for the start. It does from now on."""
+    def try_hold_back(self, worker: int, now: float) -> bool:
+        """Hold a worker back if the main worker has not begun yet. Returns whether it must wait."""
         if is_held := worker > 0 and self.has_main and not self.has_begun:
             self.waiting.setdefault(worker, now)
         return is_held
 
     def begin(self) -> None:
+        """Record that the main worker has begun, so that the others wait no longer."""
         self.has_begun = True
         self.waiting = {}
 
     @property
     def patience(self) -> float:
-        """The seconds for which workers wait for the start."""
+        """The seconds for which the other workers wait for the main worker to begin."""
         return MAIN_PATIENCE if self.config.has_launcher or 0 in self.joined else self.config.linger
 
     def finish(self, worker: int) -> None:
@@ -73,11 +86,11 @@ class RunLifecycle:
             self._last_passes[worker] = number
 
     def idle(self, now: float) -> float:
-        """Seconds since the last worker left; 0 while a worker is joined."""
+        """The seconds since the last worker left; 0 while a worker is joined."""
         return 0.0 if self.joined else now - self.idle_since
 
     def end(self, now: float, gradients: int) -> End:
-        """What the end of the run waits for. ``gradients`` is the number that the run has applied."""
+        """Whether the run is complete, or else what it waits for. It has applied this number of ``gradients``."""
         config = self.config
         leases = self.leases
         has_lingered = self.idle(now) >= config.linger
@@ -97,12 +110,15 @@ class RunLifecycle:
         return End.COMPLETE if has_ended or (is_trained and has_lingered) else End.TRAINING
 
     def is_trained(self, gradients: int) -> bool:
-        """Whether some training loops have ended, and no minibatch is left."""
+        """Whether a worker has left its training loop, the run has applied ``gradients``, and no minibatch is left."""
         # without gradients, the run may have begun anew after a crash of its host
         return bool((self.finished or self.leases.roster.may_return) and gradients) and self.leases.is_trained
 
     def is_done(self, gradients: int) -> bool:
-        """Whether the run's work is done, or scripts have said that it is to end."""
+        """Whether the run has done its work, or its scripts have said that it is to end.
+
+        Unlike `end`, this does not ask whether the host must still wait for anybody.
+        """
         leases = self.leases
         finished = self.finished
         has_ended = len(finished) >= self.config.workers or (bool(finished) and self.is_trained(gradients))
@@ -124,7 +140,10 @@ class RunLifecycle:
 
     @property
     def miscounted(self) -> str:
-        """A message if all scripts have ended before they came to a pass that the run had begun; else empty."""
+        """A message if all scripts have ended before they came to a pass that the run had begun; else empty.
+
+        That happens if a restarted script continues at an epoch of its own, without telling the run which.
+        """
         leases = self.leases
         last = self._last_passes
         if not last or self.finished - last.keys() or leases.is_closed:

@@ -1,4 +1,4 @@
-"""`MainPasses`: the main worker's last passes, whose lengths and orders its helpers take in the place of their own."""
+"""The main worker's last passes."""
 
 from .minibatches import Opening, PassKey
 from .pass_table import KEPT
@@ -6,7 +6,10 @@ from .requests import MainPass
 
 
 class MainPasses:
-    """Remembers the last `KEPT` passes that the main worker has opened at this host, also when they are over."""
+    """Remembers the last `KEPT` passes that the main worker has opened at this host, also when they are over.
+
+    In shared steps, helpers take the lengths and orders of these passes in the place of their own.
+    """
 
     def __init__(self) -> None:
         self._passes: dict[PassKey, tuple[Opening, int | None]] = {}

@@ -1,4 +1,9 @@
-"""How workers and their host name passes over the data, and the minibatches in them. `leases` has the rules."""
+"""The names by which workers and their host refer to passes over the data, and to the minibatches in them.
+
+A *pass* is one loop over a loader, which all workers share. Passes of one kind form a *series*, in which they are
+numbered. A `Lease` is one minibatch of a pass. The *position* of a minibatch counts the training minibatches of all
+passes up to it. `leases` keeps the record of who holds which, and `allocation` has the rules.
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -8,9 +13,9 @@ from ..fields import Count
 MAIN = 0
 """The number of the main worker."""
 NEAR = 16
-"""Steps of the run that may pass between two of the main worker's, in the ordinary course of a run."""
+"""How many steps the run may take between two steps of the main worker, without that worker counting as left behind."""
 EPOCHS = 0
-"""The series of the first pass in each epoch. Series 1, 2, ... are its later passes."""
+"""The series of the first pass in each epoch. Series 1, 2, ... have the second, third, ... pass of each epoch."""
 COUNTED = -1
 """The series of passes outside of epochs. A worker numbers them in the order in which it opens them."""
 UNOPENED = "unopened"
@@ -18,32 +23,34 @@ UNOPENED = "unopened"
 
 
 class PassKey(NamedTuple):
-    """The name of a pass. Its series says which kind of pass it is."""
+    """The name of a pass, which is the same at all workers: its series, and its number in that series."""
 
     series: int
     number: int  # the epoch, if it is in one
 
     @property
     def is_in_epoch(self) -> bool:
+        """Whether the pass belongs to an epoch that the script or its Trainer has named."""
         return self.series >= EPOCHS
 
     @property
     def is_first_of_epoch(self) -> bool:
+        """Whether it is the first pass of its epoch, which is usually the one for training."""
         return self.series == EPOCHS
 
     @property
     def is_later_in_epoch(self) -> bool:
-        """Such a pass is usually an evaluation, which one worker may do alone."""
+        """Whether it follows another pass of its epoch. It is then usually an evaluation, which one worker may do."""
         return self.series > EPOCHS
 
     @property
     def is_counted(self) -> bool:
-        """Whether it is a script's pass outside of epochs."""
+        """Whether it is a script's pass outside of epochs, which is numbered by counting such passes."""
         return self.series == COUNTED
 
     @property
     def has_positions(self) -> bool:
-        """Whether its minibatches move the run's position on."""
+        """Whether its minibatches count as steps of the run. Those of the later passes of an epoch do not."""
         return not self.is_later_in_epoch
 
     @property
@@ -57,14 +64,14 @@ class PassKey(NamedTuple):
 
 
 class RunRound(NamedTuple):
-    """The last messages of the workers that take part."""
+    """The size of the run's last round, from which a worker estimates how far the others may have come."""
 
     workers: Count = 0
     minibatches: Count = 0  # of all together
 
 
 class Opening(NamedTuple):
-    """What a worker reports about a pass that it opens."""
+    """What a worker reports about a pass when it begins its loop over it. The host compares this among workers."""
 
     series: int
     number: int
@@ -76,6 +83,7 @@ class Opening(NamedTuple):
 
     @property
     def key(self) -> PassKey:
+        """The name of the pass."""
         return PassKey(self.series, self.number)
 
 
@@ -84,7 +92,7 @@ TASK = Opening(-2, 0, None, "a task")
 
 
 class Lease(NamedTuple):
-    """One minibatch for one worker."""
+    """One minibatch of a pass, as the host assigns it to one worker."""
 
     series: int
     number: int
@@ -92,6 +100,7 @@ class Lease(NamedTuple):
 
     @property
     def key(self) -> PassKey:
+        """The name of its pass."""
         return PassKey(self.series, self.number)
 
     def __str__(self) -> str:
@@ -104,8 +113,8 @@ class Lease(NamedTuple):
 def remedy(leases: Iterable[Lease]) -> str:
     """Advice for the case that something computed from these minibatches is not finite."""
     named = [str(lease) for lease in leases if lease.key != TASK.key]
-    rate = "lower the learning rate or lengthen the warm-up"
+    lower_lr = "lower the learning rate or lengthen the warm-up"
     if not named:
-        return f"{rate}, or look for values that are not finite in the data"
+        return f"{lower_lr}, or look for values that are not finite in the data"
     more = f" and {len(named) - 8} more" if len(named) > 8 else ""
-    return f"look for values that are not finite in the data of {', '.join(named[:8])}{more}, or {rate}"
+    return f"look for values that are not finite in the data of {', '.join(named[:8])}{more}, or {lower_lr}"

@@ -14,23 +14,23 @@ from .notes import Lifetime, Note, Spelling, Writer
 SHARING: Note[int | v.Unshared] = Note(
     "sharing of steps", int | v.Unshared, Writer.HOST, Lifetime.LAUNCH, Spelling.PLAIN
 )
-"""The micro-batches in a step that the workers share."""
+"""The number of micro-batches in a step that the workers share, or `Unshared` if the run takes whole steps."""
 HAS_SHARED = Note("the run has shared its steps", bool, Writer.HOST, Lifetime.FOLDER)
-"""The way in which several workers have begun the run, once that is resumed. False: with whole steps."""
+"""For a resumed run that has had several workers: True if they began with shared steps, False if with whole steps."""
 FORCED_SHARING = Note("forced sharing of steps", bool, Writer.HOST, Lifetime.LAUNCH)
-"""Whether the user has asked for that, by ``--share-steps always``."""
+"""Whether the user has asked for shared steps, by ``--share-steps always``."""
 WISHES = Note("wishes for shared steps", v.SharingWishes, Writer.MAIN, Lifetime.FOLDER)
 FINDINGS = Note("findings of shared steps", v.Findings, Writer.MAIN, Lifetime.FOLDER)
 MAX_STEPS = Note("steps of the run", int, Writer.MAIN, Lifetime.LAUNCH)
 """The step at which the main worker's script ends the training."""
 EPOCH_RANGE = Note("epochs of the run", v.EpochRange, Writer.MAIN, Lifetime.LAUNCH)
-"""Of its first loop over epochs."""
+"""The range of the main worker's first loop over epochs."""
 MAIN_EPOCH = Note("epoch of worker 0", int, Writer.MAIN)
-"""The first epoch whose end it has not come to."""
+"""The first epoch that the main worker has not completed."""
 LACKING = Note("what the result lacks", list[str], Writer.HOST)
 """See `Tell.is_lacking`."""
 OUTPUT = Note("output folder", str, Writer.MAIN, spelling=Spelling.PLAIN)
-"""Where its program saves its own files."""
+"""The folder in which the main worker's program saves its own files."""
 IDENTITY = Note("identity of the run", str, Writer.MAIN, spelling=Spelling.PLAIN)
 """A random text that marks the checkpoints of libraries."""
 
@@ -39,21 +39,21 @@ IDENTITY = Note("identity of the run", str, Writer.MAIN, spelling=Spelling.PLAIN
 MINIBATCH_SIZE = Note("minibatch of {} examples", int, Writer.ANY)
 """By the size of a data set: the examples in a minibatch that the run leases."""
 STEP_SIZE = Note("first step of {} examples", int, Writer.MAIN)
-"""Likewise, those in a step that has the weight 1."""
+"""By the size of a data set: the examples in a step that has the weight 1."""
 SENDS_DATA = Note("jobs carry their micro-batches", bool, Writer.MAIN)
 """False after ``--local-data``, and in a run that a release without such jobs has begun."""
 DRAWN_DATA = Note("fingerprints of drawn data", list[Fingerprint], Writer.ANY)
 """See `Replica.steps`."""
 LOADED = Note("loaded by the first process", v.LoadMarks, Writer.MAIN)
-"""See `guesses.own_checkpoint`."""
+"""What the main worker's first process had loaded before its first pass: see `guesses.own_progress`."""
 
 # optimizers and schedulers
 
 START_SETTINGS = Note("settings at the start", v.Settings, Writer.MAIN, Lifetime.LAUNCH)
-UNREGISTERED_RATES = Note("rates of an unregistered scheduler", v.PassRates, Writer.ANY)
+UNREGISTERED_LRS = Note("rates of an unregistered scheduler", v.PassLRs, Writer.ANY)
 SCHEDULER_UNIT: Note[int | v.Per] = Note("scheduler {}", int | v.Per, Writer.ANY, spelling=Spelling.PLAIN)
 """By scheduler: the minibatches for which it takes a step."""
-SCHEDULER_PASSES = Note("passes of scheduler {}", v.PassLine, Writer.ANY, spelling=Spelling.WORDS)
+SCHEDULER_PASSES = Note("passes of scheduler {}", v.PassSchedule, Writer.ANY, spelling=Spelling.WORDS)
 
 # states that `KeptObjects` has saved with torch, in base64
 

@@ -6,12 +6,13 @@ from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 
 class Unshared(StrEnum):
+    """The value of the note `SHARING` in a run whose workers do not share their steps."""
     WHOLE = "whole"  # the run takes whole steps
 
 
 @dataclass(frozen=True)
 class SharingWishes:
-    """What the user has last said by ``--share-steps`` and ``--ahead``; None: nothing."""
+    """What the user has last passed to ``--share-steps`` and ``--ahead``; None: the flag was not given."""
 
     share_steps: Literal["auto", "always", "never"] | None = None
     ahead: Literal["auto", "always", "never"] | None = None
@@ -19,7 +20,7 @@ class SharingWishes:
 
 @dataclass
 class Findings:
-    """What the checks of shared steps have found. The texts are those of the terminal."""
+    """What the audits and checks of shared steps have found, with the texts that the terminal has shown."""
 
     of_script: str = ""  # no helper may help
     barred: dict[str, str] = field(default_factory=dict)  # by worker: it has affected steps, and never helps again
@@ -36,19 +37,21 @@ class Per(StrEnum):
     CALL = "call"
 
 
-class PassLine(NamedTuple):
-    """Step k of a scheduler is due after ``origin + k * stride`` passes."""
+class PassSchedule(NamedTuple):
+    """When a scheduler that is stepped between passes is due: its step k comes after ``origin + k * stride`` passes."""
 
     origin: int = 0
     stride: int = 1
 
 
 class EpochRange(NamedTuple):
+    """The bounds of a loop over epochs, as in ``range``."""
     start: int
     stop: int
 
 
 class EpochEdits(NamedTuple):
+    """What a script has changed in its registered objects at the start of an epoch."""
     epoch: int
     digests: dict[str, str]  # of the new values, by their object and their key in its state
 
@@ -60,9 +63,10 @@ class LoadMarks(NamedTuple):
     optimizer_steps: int
 
 
-class PassRates(NamedTuple):
+class PassLRs(NamedTuple):
+    """The learning rates at the beginning of a pass, as a scheduler that offbeat does not know has set them."""
     number: int
-    rates: list[float | None]  # of each group, at the beginning of that pass
+    lrs: list[float | None]  # of each group, at the beginning of that pass
 
 
 Settings = TypedDict(
@@ -77,17 +81,18 @@ Settings = TypedDict(
         "lengths": NotRequired[dict[str, int]],
     },
 )
-"""Of an optimizer and its schedulers, before the first minibatch."""
+"""The settings of an optimizer and of its schedulers, before the first minibatch."""
 
 
 class TrainerWork(NamedTuple):
+    """The tokens and floating-point operations that a Trainer has counted."""
     tokens: int | float
     operations: int | float
 
 
 @dataclass
 class TrainerStart:
-    """Where the run has begun: at 0, or at the checkpoint that worker 0 was given."""
+    """Where a Trainer's run has begun: at step 0, or at the checkpoint that worker 0 was given."""
 
     step: int = 0
     epoch: int = 0
@@ -109,7 +114,7 @@ class Best:
 
 @dataclass
 class TrainerProgress:
-    """What worker 0 knew after its last evaluation or checkpoint."""
+    """What the Trainer of worker 0 knew after its last evaluation or checkpoint."""
 
     step: int = 0
     best: Best = field(default_factory=Best)
@@ -118,7 +123,7 @@ class TrainerProgress:
 
 @dataclass
 class Rhythm:
-    """How the epochs of a script and the passes of its run go together."""
+    """How many passes and steps an epoch of a script has, so that a restarted script can skip to the run's epoch."""
 
     epoch: int = 0
     number: int = 0  # of the first pass in that epoch

@@ -1,6 +1,11 @@
-"""Notes: small values that restarted workers must know about the training, such as its best checkpoint.
+"""Notes: small values that the host keeps for the workers, such as the best checkpoint so far.
 
-They travel and are stored as texts. `note_table` declares each one.
+A worker that joins late or is restarted reads from them what it must know about the training. They travel and are
+stored as texts. `Notes` is the host's store.
+
+The last part of this file declares every `Note`: its key, type, writer and lifetime. Without a lifetime, a note lasts
+as long as the run. Snapshots have the keys, the spellings, the names of a dataclass's fields and the order of a tuple's
+fields, so none of these may change. A test lists them.
 """
 
 import json
@@ -21,7 +26,7 @@ MAX_NOTE = 1 << 18
 
 
 class Writer(Enum):
-    """Who sets a note."""
+    """Who may set a note: the host, the main worker, or any worker."""
 
     HOST = auto()
     MAIN = auto()  # worker 0
@@ -37,7 +42,7 @@ class Lifetime(Enum):
 
 
 class Spelling(Enum):
-    """How a value becomes a text."""
+    """How the value of a note is written as a text."""
 
     JSON = auto()
     PLAIN = auto()  # a text or a number as it is
@@ -46,7 +51,7 @@ class Spelling(Enum):
 
 @dataclass(frozen=True)
 class Note[T]:
-    """The declaration of a note. A ``key`` with ``{}`` declares a family: see `of`."""
+    """Declares a note, and converts its value to and from a text. A ``key`` with ``{}`` is a family: see `of`."""
 
     key: str
     kind: type[T] | UnionType
@@ -90,7 +95,7 @@ def _plain(value: Any) -> object:
 
 
 class Notes:
-    """The notes of a run, at its host. Snapshots have them."""
+    """The host's store of a run's notes, as texts by their keys. Snapshots include it."""
 
     def __init__(self, table: Iterable[Note[Any]]) -> None:
         self.texts: dict[str, str] = {}  # by key

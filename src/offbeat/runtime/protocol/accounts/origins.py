@@ -10,14 +10,17 @@ from .pass_table import PassTable
 
 SEEDED = "seed"
 """The origin of a pass that is listed from the run's seed, as all were before runs had origins."""
-MOST = 256
-"""How many origins of passes that are over a run keeps."""
-LIMIT = 4 * MOST
-"""How many it keeps in all, also of passes that workers never open."""
+KEPT_ORIGINS = 256
+"""How many origins a run keeps of passes that are over."""
+MAX_ORIGINS = 4 * KEPT_ORIGINS
+"""How many origins a run keeps in all, including those of passes that workers never open."""
 
 
 class Origins:
-    """Those of a run with these ``passes``."""
+    """Keeps the *origin* of each pass over shuffled data: the random states from which workers list its order.
+
+    The first origin that a worker offers for a pass counts. To the host it is only a text: see `replica.data.origins`.
+    """
 
     def __init__(self, passes: PassTable) -> None:
         self._passes = passes
@@ -33,9 +36,11 @@ class Origins:
         if offer and not (self.of(key) or self._passes.is_over(key)):
             self._texts[key] = offer
             over = sorted(other for other in self._texts if other.series == key.series and self._passes.is_over(other))
-            for other in over[1 : -MOST if needs_earlier else -1]:  # a restarted worker reads the first and the last
+            for other in over[
+                1 : -KEPT_ORIGINS if needs_earlier else -1
+            ]:  # a restarted worker reads the first and the last
                 del self._texts[other]
-            if len(self._texts) > LIMIT:
+            if len(self._texts) > MAX_ORIGINS:
                 del self._texts[next(iter(self._texts))]
         return self.of(key)
 
@@ -45,11 +50,11 @@ class Origins:
         if pass_ is not None and pass_.next == len(pass_.returned):
             self._texts.pop(key, None)
 
-    def state(self) -> list[Any] | None:
+    def state_dict(self) -> list[Any] | None:
         """The state for a snapshot."""
         return None if self._is_seeded else [[*key, text] for key, text in self._texts.items()]
 
-    def load(self, state: list[Any] | None) -> None:
-        """Continue from a `state`, which is None if the run's seed decides the order."""
+    def load_state_dict(self, state: list[Any] | None) -> None:
+        """Continue from a `state_dict`, which is None if the run's seed decides the order."""
         self._is_seeded = state is None
         self._texts = {PassKey(series, number): text for series, number, text in state or ()}

@@ -18,13 +18,13 @@ SET_SEED = (
 
 
 class Numbered(NamedTuple):
-    """The place of a run that has numbered the minibatches of all its passes in a row, as in snapshots of format 1."""
+    """Where a run stands according to a snapshot of format 1, which numbered the minibatches of all passes in a row."""
 
     issued: int  # those before this number were leased
     returned: list[int]  # and these were not used
 
     def advance(self, pass_: Pass, number: int) -> None:
-        """Bring the new pass with this ``number`` to that place."""
+        """Mark as used those minibatches of a new pass, with this ``number``, that the snapshot has used."""
         if pass_.length:
             start = number * pass_.length
             pass_.next = min(max(self.issued - start, 0), pass_.length)
@@ -33,7 +33,7 @@ class Numbered(NamedTuple):
 
 @dataclass
 class SavedPass:
-    """What a snapshot has of an unfinished pass."""
+    """The fields of an unfinished pass that a snapshot stores."""
 
     length: int | None  # as in `Opening`
     order: str
@@ -48,7 +48,7 @@ class SavedPass:
 
 @dataclass
 class Pass(SavedPass):
-    """An unfinished pass."""
+    """The host's record of an unfinished pass: which of its minibatches are new, leased, returned, failed or offered."""
 
     served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
     leased: int = 0  # its leases that workers hold
@@ -68,16 +68,16 @@ class Pass(SavedPass):
         if self.length is not None:
             self.end = min(self.end, self.length)
 
-    def state(self, held: list[int]) -> dict[str, Any]:
-        """The fields of `SavedPass`. The minibatches that are ``held`` by workers count as returned, and so do offers."""
+    def state_dict(self, held: list[int]) -> dict[str, Any]:
+        """The fields of `SavedPass`. Minibatches that are ``held`` by workers, or on offer, count as returned."""
         state = {saved.name: copy(getattr(self, saved.name)) for saved in fields(SavedPass)}
         for index in chain(held, *(self.offers.values() if self.is_training else ())):
             state["retries" if index in self.failed else "returned"].append(index)
         return state
 
     @classmethod
-    def restored(cls, state: dict[str, Any]) -> Pass:
-        """The pass of a `state`."""
+    def from_state_dict(cls, state: dict[str, Any]) -> Pass:
+        """Rebuild a pass from its `state_dict`."""
         pass_ = cls(**{saved.name: copy(state[saved.name]) for saved in fields(SavedPass)})
         pass_.returned.sort()
         pass_.is_restored = True
@@ -90,7 +90,7 @@ class Pass(SavedPass):
 
     @property
     def waiting(self) -> float:
-        """How many minibatches can be leased, except offers."""
+        """How many minibatches wait for a worker: new, returned and failed ones, but not offers."""
         return self.new + len(self.returned) + len(self.retries)
 
     @property
@@ -105,13 +105,13 @@ class Pass(SavedPass):
 
     @property
     def over(self) -> bool:
-        """Whether no minibatch is left, and none is leased."""
+        """Whether the pass can be closed: no minibatch is left, not even beyond the `limit`, and none is leased."""
         awaits_takers = self.is_training and bool(self.offers)
         return self.is_exhausted and self.next >= self.end and not awaits_takers
 
     @property
     def upcoming(self) -> int:
-        """The first returned or new minibatch."""
+        """The index of the minibatch that is next in order: the first returned one, or else the first new one."""
         return self.returned[0] if self.returned else self.next
 
     @property
@@ -134,9 +134,16 @@ class Pass(SavedPass):
         return self.next - 1
 
     def draw(self, worker: int, count: int, reserved: int, stride: float = 1.0, retries: bool = True) -> Iterator[int]:
-        """Yield up to ``count`` minibatches, about ``stride`` apart. The worker's first one may be reserved for another
-        worker. After it, the last ``reserved`` ones are left, not counting those that failed. It gets
-        those only if it ``retries``."""
+        """Take up to ``count`` minibatches for a worker, and yield their indices. The caller must exhaust the iterator.
+
+        Offers come first, then returned and new minibatches, and last those that have failed once.
+
+        Args:
+            reserved: How many of the last returned or new minibatches are left for other workers. A worker's first
+                minibatch of the pass may still be one of these.
+            stride: About how far apart the indices are. Those in between count as returned, and go to other workers.
+            retries: Whether the worker may get minibatches that have failed.
+        """
         passed = list[int]()
         target = -math.inf
         for wanted in range(count, 0, -1):
@@ -163,7 +170,7 @@ class Pass(SavedPass):
 
 
 def mismatch(opening: Opening, pass_: Pass) -> str:
-    """Why a worker's pass is refused, and how to change the script."""
+    """The message for a worker whose ``opening`` differs from the run's pass: why it is refused, and what to change."""
     name = f"pass {opening.number}" if opening.key.is_counted else f"the pass of epoch {opening.number}"
     kind = opening.order.partition(" ")[0]
     other = pass_.order.partition(" ")[0]

@@ -1,8 +1,8 @@
-"""What a worker can ask of its host, apart from the method's messages: one class for each request, and for its answer.
+"""The requests that a worker can send to its host, apart from the method's messages, and the answers to them.
 
 A request travels in the frame `AskHost`, and its answer in `HostAnswer`. A `LeaseRequest` and its `Grant` may also
-travel with a message and its reply. Whatever their job, each request takes a `Handback` along, and each answer a
-`Bulletin`. `dispatcher` passes each request to the part of the host that owns its job.
+travel with a method's message and its reply. Every request carries a `Handback` with the worker's news about its
+leases, and every answer a `Bulletin` with the host's news about the run. The `dispatcher` answers the requests.
 """
 
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ from .shared_rates import SharedRates
 
 
 class Handback(NamedTuple):
-    """What the host does not know yet about a worker's leases and passes."""
+    """A worker's news about its leases and passes, which it sends along with any request."""
 
     returned: Sequence[Lease] = ()
     """Minibatches that it will not use."""
@@ -37,7 +37,7 @@ class Handback(NamedTuple):
 
 
 class Bulletin(msgspec.Struct, array_like=True):
-    """What the host tells a worker with any answer."""
+    """The host's news about the run, which it sends along with any answer."""
 
     refused: str = ""
     """Why the request is refused, or why the worker must stop; else empty. The answer then has no content."""
@@ -52,15 +52,15 @@ class Bulletin(msgspec.Struct, array_like=True):
     is_doubted: bool = False
     """Whether such a comparison is pending for this worker's data."""
     has_other_data: bool = False
-    """Whether it has shown that those of a helper differ."""
+    """Whether the comparison has shown that the data of this helper differ from the main worker's."""
     waits: bool = False
     """Whether the worker is to ask again, since the run has no use for it yet. The answer then has no content."""
     front: Lease | None = None
     """The last minibatch that the run would have committed, if it had taken those of the worker's data in order."""
     round: RunRound = RunRound()
-    """By which the worker knows how far beyond the `front` the others may be."""
+    """The size of the run's last round, which tells the worker how far beyond the `front` the others may be."""
     role: Role | None = None
-    """That of the worker; None: the answer does not say."""
+    """The worker's role in the steps of the run; None: the answer does not say."""
     left: Count | None = None
     """For worker 0: the minibatches that the run has yet to use; None: unknown."""
     slips: Count = 0
@@ -95,7 +95,7 @@ class HostRequest[A: Response](msgspec.Struct, array_like=True, kw_only=True, ta
 
 
 class Noted(Response):
-    """The answer to a request that needs no other."""
+    """The answer to a request that needs nothing but the `Bulletin`."""
 
 
 class CheckIn(HostRequest[Noted]):
@@ -106,7 +106,7 @@ class CheckIn(HostRequest[Noted]):
 
 
 class Grant(Response):
-    """The minibatches that a worker gets."""
+    """The answer to a `LeaseRequest`: the minibatches that the worker gets."""
 
     leases: Sequence[Lease] = ()
     order: str = ""
@@ -134,7 +134,7 @@ class LeaseRequest(HostRequest[Grant]):
 
 
 class AskStandby(HostRequest[Noted]):
-    """Asks whether the worker is to stand by, or to go on doing so. Only a `ClockedServerMachine` says so."""
+    """Asks whether the worker is to stand by, or to go on doing so. Only a host of whole steps ever says yes."""
 
 
 # passes
@@ -147,14 +147,14 @@ class PassRequest[A: Response](HostRequest[A]):
 
 
 class PassPlace(Response):
-    """Where the run is in a pass without a length."""
+    """The answer to `AskPlace`: the position at which a pass without a known length begins."""
 
     first: int = 0
     """The `Opening.first` of the first worker that has opened it."""
 
 
 class AskPlace(PassRequest[PassPlace]):
-    """Requests where the run is in a pass without a length."""
+    """Requests the position at which a pass without a known length begins, which a worker cannot compute itself."""
 
 
 class EndPass(PassRequest[Noted]):
@@ -176,13 +176,16 @@ class KeepLast(PassRequest[Noted]):
 
 
 class CompareData(PassRequest[Noted]):
-    """Sends a ``sample`` of data over which the worker has had no pass before, or because `Bulletin.wants_sample`."""
+    """Sends a ``sample`` of the worker's data set, for the host to compare with those of other workers.
+
+    A worker does so for data over which it has had no pass before, and when `Bulletin.wants_sample` asks for it.
+    """
 
     sample: Sample
     may_help: bool = False
     """Whether the worker could help in this pass. With other data it then goes on, as long as the steps are shared."""
     after_restart: Literal["warn", "stop", "accept"] = "warn"
-    """Of the main worker's first pass for training: what to do if the run has had other data."""
+    """In the main worker's first pass for training: what the host is to do if the run has had other data so far."""
 
 
 # shared steps
@@ -192,9 +195,9 @@ class DeclareSharing(HostRequest[Noted]):
     """Offers the main worker's steps for sharing. The `Bulletin.role` of the answer says which way the run takes."""
 
     micro_batches: Count
-    """In a step; 0: it has begun no pass."""
+    """The number of micro-batches in a step; 0: the worker has begun no pass."""
     wish: Literal["auto", "always", "never"] = "auto"
-    """The user's."""
+    """What the user has asked for by ``--share-steps``."""
     obstacle: Short = ""
     """Why its script cannot share its steps, and what to change. It refuses a run that is to share them."""
 
@@ -206,7 +209,7 @@ class Announce(HostRequest[Noted]):
 
 
 class MainPass(Response):
-    """A pass as the main worker has it."""
+    """The answer to `AskMainPass`: the length and the order that a pass has at the main worker."""
 
     opening: Opening | None = None
     """None: the steps are not shared, or that worker has not been there."""
@@ -216,18 +219,21 @@ class MainPass(Response):
 
 
 class AskMainPass(HostRequest[MainPass]):
-    """Requests the main worker's form of a pass. A worker that may have to help waits until that one has come there."""
+    """Requests the main worker's `Opening` of a pass. A worker that may have to help waits until there is one."""
 
     series: int
     number: Count
 
 
 class Assignment(Response):
-    """What a helper does next. Without a job or an end, it asks again. With either, the moves that it lacks follow."""
+    """Tells a helper what to do next. With neither a job nor the end of its pass, it asks again.
+
+    With either of them, the weight deltas that the helper lacks follow.
+    """
 
     job: HelperJob | None = None
     is_over: bool = False
-    """Whether its pass is."""
+    """Whether the helper's pass is over."""
     has_model: bool = False
     """Whether a `Reply` follows, like a first one."""
     is_led: bool = False
@@ -238,9 +244,9 @@ class AskJob(PassRequest[Assignment]):
     """Requests a job. A worker that is `Role.CALLED` becomes a helper by it. Only an automatic run has any."""
 
     micro_batches: Count
-    """In a step of this worker; 0: it cannot share its steps."""
+    """The number of micro-batches in a step of this worker; 0: it cannot share its steps."""
     version: Count | None = None
-    """Of the server's model that it holds. A helper's host knows that from its second request on."""
+    """The version of the server's model that the worker holds. The host knows it from a helper's second request on."""
     has_other_data: bool = False
     """Whether its own data differ from the main worker's."""
     last_job: Count = 0
@@ -250,28 +256,30 @@ class AskJob(PassRequest[Assignment]):
 
 
 class AskMove(HostRequest[Assignment]):
-    """Requests the moves that a helper lacks, without a job. They come before the answer, whose `Assignment.is_over`
-    says that no further one will."""
+    """Requests the weight deltas that a helper lacks, without a job.
+
+    They come before the answer, whose `Assignment.is_over` says that no further one will.
+    """
 
 
 class Lead(HostRequest[Assignment]):
     """Requests that the main worker own the run's model from now on. If that is granted, a `Reply` follows."""
 
     version: Count | None = None
-    """Of the server's model that it holds."""
+    """The version of the server's model that the main worker holds."""
 
 
 class CheckpointTerms(Response):
-    """The host's part of a checkpoint."""
+    """The answer to `AskCheckpoint`: what the host contributes to a checkpoint, and when the next one is due."""
 
     name: CheckpointName = ""
-    """Empty: the run cannot have one now."""
+    """The name of the checkpoint; empty: the run cannot have one now."""
     outline: bytes = b""
     """The run's accounts, as the first `Outline.data`."""
     interval: Annotated[float, msgspec.Meta(ge=0, le=1e12)] = 0.0
     """Seconds until the next one."""
     is_fixed: bool = False
-    """Whether the user has set these, so that they hold whatever a checkpoint costs."""
+    """Whether the user has set the interval, so that it holds whatever a checkpoint costs."""
 
 
 class AskCheckpoint(HostRequest[CheckpointTerms]):
@@ -287,7 +295,7 @@ class AskCheckpoint(HostRequest[CheckpointTerms]):
 
 
 class RunEpoch(Response):
-    """The epoch that the run is in."""
+    """The answer to `AskEpoch`: the epoch that the run is in, and whether it has ended."""
 
     epoch: int = 0
     stopped: bool = False
@@ -315,7 +323,7 @@ class StopRun(HostRequest[Noted]):
 
 
 class DoneSoFar(Response):
-    """The minibatches that are in the run's model."""
+    """The answer to `AskDone` and `ContinueFrom`: the minibatches that are in the run's model."""
 
     done: Done = Done(0, 0, 0, ())
 
@@ -338,7 +346,7 @@ class ContinueFrom(HostRequest[DoneSoFar]):
 
 
 class NoteText(Response):
-    """The text of a note; empty if there is none."""
+    """An answer with the text of a note or an origin; empty if there is none."""
 
     text: str = ""
 
@@ -359,7 +367,7 @@ class WriteNote(HostRequest[NoteText]):
 
 
 class AskOrigin(HostRequest[NoteText]):
-    """Requests the origin of a pass: see `origins`. Helpers wait for that of the main worker."""
+    """Requests the random states from which a pass is listed: see `Origins`. Helpers wait for the main worker's."""
 
     series: int
     number: Count
@@ -377,13 +385,13 @@ def note_request(name: str, text: str | None) -> HostRequest[NoteText]:
 
 
 class Barrier(Response):
-    """Whether the main worker's script has yet to come to a barrier."""
+    """The answer to `PassBarrier`. The barrier is closed while the main worker's script has yet to come to it."""
 
     is_closed: bool = False
 
 
 class Tell(HostRequest[Noted]):
-    """Sends a warning for the terminals at once. One in a report would be lost with its round."""
+    """Sends a warning for the terminals at once. A warning in a `Progress` report would be lost with its round."""
 
     text: Annotated[str, msgspec.Meta(max_length=2000)]
     is_lacking: bool = False
@@ -404,13 +412,13 @@ class RefuseRun(HostRequest[Noted]):
 
 
 class ShareRates(HostRequest[Noted]):
-    """Reports learning ``rates`` that the worker's script has set, for all workers."""
+    """Reports learning ``lrs`` that the worker's script has set, for all workers."""
 
-    rates: SharedRates
+    lrs: SharedRates
 
 
 class SumSoFar(Response):
-    """A sum, as far as workers have sent their parts."""
+    """The answer to `AddPart`: the sum, as far as workers have sent their parts."""
 
     whole: Whole = Whole(0.0, (), (), ())
 

@@ -1,4 +1,7 @@
-"""`Roster`: one record for each worker of a run. Its `Stay` ends when the worker leaves, and the rest lasts."""
+"""`Roster`: what the host knows about each worker of a run.
+
+A worker may leave and join again. Its `Stay` lasts for one such visit, and its `WorkerRecord` as long as the host.
+"""
 
 from collections import defaultdict
 from collections.abc import Container
@@ -9,7 +12,7 @@ from .minibatches import Lease, Opening, PassKey
 
 @dataclass
 class Stay:
-    """What is known of one incarnation of a worker."""
+    """What the host knows about a worker from when it joins until it leaves, that is, about one incarnation."""
 
     held: dict[Lease, None] = field(default_factory=dict)  # its leases, in the order in which it has got them
     current: Opening | None = None  # the pass from which it takes minibatches
@@ -26,25 +29,26 @@ class Stay:
 
     @property
     def key(self) -> PassKey | None:
-        """That of its `current` pass."""
+        """The key of the pass from which the worker takes minibatches; None if it has opened none."""
         return None if self.current is None else self.current.key
 
     @property
     def waits_for_others(self) -> bool:
+        """Whether the worker cannot go on until others have, because it got no minibatch or is ahead of the run."""
         return self.is_starved or self.is_ahead
 
     def holds(self, key: PassKey) -> bool:
-        """Whether it has a lease of a pass."""
+        """Whether the worker holds a lease of the pass ``key``."""
         return any(lease.key == key for lease in self.held)
 
     def is_beyond(self, key: PassKey) -> bool:
-        """Whether it will take no more minibatches in a loop over a pass."""
+        """Whether the worker will take no more minibatches in a loop over the pass ``key``."""
         has_nothing = self.is_starved and self.key == key
         has_gone_on = any(PassKey(*last).is_beyond(key) for last in self.reached.items())
         return has_nothing or has_gone_on or self.is_ahead
 
     def may_come_to(self, key: PassKey) -> bool:
-        """Whether it is worth reserving a minibatch of a pass for it."""
+        """Whether the worker may still ask for a minibatch of the pass ``key``, so that one is worth reserving."""
         takes_no_part = key.is_later_in_epoch and key.series not in self.reached
         if takes_no_part or self.is_ahead or self.has_other_data:
             return False
@@ -56,7 +60,7 @@ class Stay:
 
 @dataclass
 class WorkerRecord:
-    """What is known of a worker, for as long as its host runs."""
+    """What the host remembers about a worker, also while that worker is away."""
 
     stay: Stay | None = None  # None while it is not joined
     came: dict[int, int] = field(default_factory=dict)  # as `Stay.reached`, also of earlier stays
@@ -67,7 +71,7 @@ class WorkerRecord:
 
 
 class Roster:
-    """The records of all workers, by their numbers."""
+    """The records of all workers, by their numbers. Looking up an unknown worker creates its record."""
 
     def __init__(self) -> None:
         self._records = defaultdict[int, WorkerRecord](WorkerRecord)
@@ -76,7 +80,7 @@ class Roster:
         return self._records[worker]
 
     def stay(self, worker: int) -> Stay:
-        """The stay of a worker. One that is not joined gets an empty one, which is not kept."""
+        """The present `Stay` of a worker. For one that is not joined it is an empty one, whose changes are lost."""
         return self[worker].stay or Stay()
 
     @property
@@ -85,21 +89,23 @@ class Roster:
         return {worker: record.stay for worker, record in self._records.items() if record.stay is not None}
 
     def others(self, worker: int) -> dict[int, Stay]:
-        """`present`, without one worker."""
+        """The stays of all joined workers except ``worker``."""
         stays = self.present
         stays.pop(worker, None)
         return stays
 
     def held_of(self, key: PassKey) -> list[int]:
-        """The minibatches of a pass that workers hold."""
+        """The indices of the minibatches of the pass ``key`` that workers hold."""
         return [lease.minibatch for stay in self.present.values() for lease in stay.held if lease.key == key]
 
     @property
     def may_return(self) -> set[int]:
+        """The workers whose scripts have left the run although they had epochs left."""
         return {worker for worker, record in self._records.items() if record.may_return}
 
     @property
     def standing_by(self) -> set[int]:
+        """The workers that are joined as idle spares."""
         return {worker for worker, stay in self.present.items() if stay.stands_by}
 
     def let_stand_by(self, workers: Container[int]) -> None:
@@ -108,6 +114,6 @@ class Roster:
             stay.stands_by = worker in workers
 
     def inherit(self, old: Roster) -> None:
-        """After a rollback, keep how far each script has come."""
+        """Take over from the ``old`` roster how far each script has come. A rollback of the run does not undo that."""
         for worker, record in old._records.items():
             self[worker].came = record.came

@@ -30,7 +30,7 @@ OTHER_AFTER_RESTART = (
 
 
 class Column(NamedTuple):
-    """One number for each example of a sample, or the digests of one kind."""
+    """A column of a `Sample`: one number for each sampled example, or all digests of one kind."""
 
     part: int  # of an example, which the number is about
     tolerance: float  # by which a number may differ at another worker; below 0: the numbers are random
@@ -41,7 +41,7 @@ Sample = Sequence[Column]
 
 
 class Seen(NamedTuple):
-    """The sample of the first worker that has sent one for a pass."""
+    """A sample that the host has received, with the worker and the pass that it is from."""
 
     worker: int
     series: int
@@ -51,7 +51,12 @@ class Seen(NamedTuple):
 
 
 class Samples:
-    """The samples that a host has seen, of the last ``kept`` passes that had one. ``name_of`` names a worker."""
+    """Compares each worker's sample with those that the host has seen, and decides which workers have other data.
+
+    Args:
+        kept: Of how many passes the samples are kept.
+        name_of: Returns the name of a worker, for messages.
+    """
 
     def __init__(self, kept: int, name_of: Callable[[int], str]) -> None:
         self._name_of = name_of
@@ -189,15 +194,15 @@ class Samples:
         if self._doubted.pop(worker, None) or self._refusals.pop(worker, ""):
             self._senders = {sender for sender in self._senders if sender[0] != worker}
 
-    def state(self) -> list[Any]:
-        """For a snapshot."""
+    def state_dict(self) -> list[Any]:
+        """The samples that the host has seen, as a snapshot stores them."""
         return [
             [*seen[:-1], [[part, tolerance, list(numbers)] for part, tolerance, numbers in seen.sample]]
             for seen in self._seen
         ]
 
-    def load(self, state: Iterable[Any]) -> None:
-        """Take the samples in a `state`."""
+    def load_state_dict(self, state: Iterable[Any]) -> None:
+        """Take the samples in a `state_dict`."""
         for worker, series, number, length, sample in state:
             self._seen.append(Seen(worker, series, number, length, [Column(*column) for column in sample]))
 

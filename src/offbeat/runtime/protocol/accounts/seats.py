@@ -1,4 +1,8 @@
-"""The machines of a run with an invitation: whether they have started the same program, and their workers' numbers."""
+"""The machines of a run with an invitation.
+
+A guest must start the same `Program` as the first machine, and this module lists the differences. Each machine then has
+a `Seat`, which keeps the numbers of its workers for it.
+"""
 
 import hashlib
 import re
@@ -43,7 +47,7 @@ class ProgramDifference(NamedTuple):
 
 
 class Program(NamedTuple):
-    """What a machine starts."""
+    """What a machine's launcher starts: the version of offbeat, the script and its arguments, mostly as digests."""
 
     version: Short  # of offbeat, with a digest of its source
     script: Short  # the name of the file or module
@@ -137,7 +141,7 @@ class Seat:
 
 @dataclass
 class Seats:
-    """The seats of a run, by name."""
+    """The seats of a run's machines, by name. It gives each machine a range of worker numbers that no other has."""
 
     seats: dict[str, Seat] = field(default_factory=dict)
 
@@ -161,12 +165,12 @@ class Seats:
         """The seat by which a worker with this number may join; None if it may not."""
         return next((seat for seat in self.seats.values() if seat.is_checked and worker in seat.workers), None)
 
-    def content(self) -> dict[str, tuple[int, int]]:
+    def state_dict(self) -> dict[str, tuple[int, int]]:
         """The first number and the number of workers of each machine."""
         return {name: (seat.workers.start, len(seat.workers)) for name, seat in self.seats.items()}
 
-    def restore(self, content: dict[str, tuple[int, int]]) -> None:
-        """Add the seats of an earlier `content`, except those whose name or numbers are taken now."""
-        for name, (first, workers) in content.items():
+    def load_state_dict(self, state: dict[str, tuple[int, int]]) -> None:
+        """Add the seats of an earlier `state_dict`, except those whose name or numbers are taken now."""
+        for name, (first, workers) in state.items():
             if name not in self.seats and all(seat.workers.stop <= first for seat in self.seats.values()):
                 self.seats[name] = Seat(name, range(first, first + workers))

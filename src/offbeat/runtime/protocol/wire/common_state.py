@@ -20,7 +20,10 @@ OPTIMIZER = "the script's optimizer"
 
 
 class Common(NamedTuple):
-    """The `founding.common_part` of a peer's state before a ``step``. A coordinator keeps it without looking into it."""
+    """What peers have in common beside the model before a ``step``, such as an outer momentum.
+
+    It is the `founding.common_part` of a peer's state. A coordinator keeps it without looking into it.
+    """
 
     step: int
     tensors: Named
@@ -38,13 +41,13 @@ class Common(NamedTuple):
         tensors = message if device is not None else in_blocks(message)
         return cls(frame.step, dict(zip((name for name, _, _ in frame.tensors), tensors, strict=True)))
 
-    def content(self) -> dict[str, Any]:
-        """For a snapshot, which uses up the vectors that it writes."""
+    def state_dict(self) -> dict[str, Any]:
+        """The state as a snapshot stores it. Its tensors are `detached`, because a snapshot uses up what it writes."""
         return {"step": self.step, "tensors": detached(self.tensors)}
 
     @classmethod
-    def restored(cls, content: dict[str, Any]) -> Self:
-        return cls(content["step"], in_blocks(content["tensors"]))
+    def from_state_dict(cls, state: dict[str, Any]) -> Self:
+        return cls(state["step"], in_blocks(state["tensors"]))
 
 
 def detached(tensors: Named) -> Named:

@@ -1,7 +1,7 @@
-"""Events that machines of the protocol receive, and effects that they return for a driver to carry out.
+"""The events that the protocol's state machines receive, and the effects that they return for a driver to carry out.
 
-A *link* is the object that stands for one connection. A machine only stores it, compares it and names it in effects, so
-the same machine runs on sockets and in a simulation.
+A *link* is the object that stands for one connection. A state machine only stores it, compares it and names it in
+effects, so the same code runs on sockets and in a simulation.
 """
 
 from collections.abc import Generator, Hashable
@@ -21,7 +21,7 @@ Link = Any
 """A connection: any hashable object that equals only itself."""
 
 type Steps[T] = Generator[None, None, T]
-"""A procedure of a machine that may have to wait: each ``yield`` waits for an event."""
+"""A procedure of a state machine that may have to wait: each ``yield`` waits for an event."""
 
 # events
 
@@ -68,7 +68,7 @@ class Closed(Struct, frozen=True):
 
 
 class DeadlinePassed(Struct, frozen=True):
-    """The machine's deadline has passed."""
+    """The deadline that the state machine has set has passed."""
 
 
 class GroupSummed(Struct, frozen=True):

@@ -1,4 +1,8 @@
-"""`Form`: how a message becomes a payload, and a payload a message."""
+"""Turns tensors into the payload of a frame, and back.
+
+Both ends know the `Form` of a method's message, so its payload has only the numbers. The state that peers have in
+`Common` has no fixed form, so its frame lists the names, dtypes and shapes.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -22,7 +26,7 @@ _PADDING = [torch.zeros(size, dtype=torch.uint8, device=CPU) for size in range(8
 
 
 class TensorPart(NamedTuple):
-    """A tensor of a message."""
+    """Where one tensor of a message lies in the payload, and the dtype in which it is sent."""
 
     begin: int  # the offset of its first byte in a payload that is sent as a whole, a multiple of 8
     end: int  # the offset after its last byte
@@ -47,7 +51,10 @@ class TensorPart(NamedTuple):
 
 @dataclass(frozen=True)
 class Form:
-    """The structure, shapes and dtypes that all messages of one kind have. Large ones are sent as a `Parcel`."""
+    """The structure, shapes and dtypes that all messages of one kind have. It packs and unpacks their payloads.
+
+    A large message is sent in chunks, as a `Parcel`.
+    """
 
     like: Message  # with tensors on the meta device
     narrow: bool = False

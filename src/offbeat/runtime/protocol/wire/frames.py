@@ -57,7 +57,7 @@ class Heartbeat(Frame, tag=0):
 
 
 History = tuple[Count, Count]
-"""A sequence of models: the epoch of the host, and how often the run has begun there."""
+"""Names a sequence of models: the incarnation base of the host, and how often the run has begun at that host."""
 
 
 class Hello(Frame, tag=1):
@@ -116,7 +116,7 @@ class Hello(Frame, tag=1):
     files: LocalFiles = {}
     """In a run with an invitation, the script's own modules and its settings, which must be the first machine's."""
     standing: ScriptStanding = "new"
-    """Of the main worker: by this the host decides whether the run goes back to a checkpoint."""
+    """For the main worker: where its script stands. From this the host decides whether to go back to a checkpoint."""
 
 
 class Refused(Frame, tag=2):
@@ -192,7 +192,7 @@ class Welcome(Frame, tag=3):
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
     dtypes: list[Short] = []
-    """Of a server: the run's `ModelDescription.dtypes`, which all messages have. The worker's own may differ."""
+    """From a server: the run's `ModelDescription.dtypes`, which all messages have. The worker's own may differ."""
 
 
 class StateTensor(Frame, tag=4):
@@ -269,10 +269,10 @@ class Progress(Frame, tag=10):
     """Seconds that each gradient took."""
     waited: list[float] = []
     """Seconds for which the worker had waited before it began each gradient."""
-    rates: list[float | None] = []
+    lrs: list[float | None] = []
     """The learning rate that the script had set for each gradient; None: it had set none."""
     scheduled: bool = False
-    """Whether a scheduler has derived ``rates`` from the method's own, so that they follow the workers as that does."""
+    """Whether a scheduler has derived ``lrs`` from the method's own, so that they follow the workers as that does."""
     settings: Annotated[list[list[float]], LATEST] = []
     """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
     absent: Annotated[list[tuple[Count, Count]], LATEST] = []
@@ -786,7 +786,7 @@ class Guest(Frame, tag=57):
 
 
 class FinalModel(NamedTuple):
-    """The model of a run that is over."""
+    """Tells a guest about the model of a run that is over, so that it can download it."""
 
     size: Count  # bytes of model.pt
     description: ModelDescription  # from which a guest writes the other files
@@ -797,19 +797,19 @@ class News(Frame, tag=58):
     """Host to guest: the answer to `Guest`."""
 
     name: Annotated[str, Meta(pattern=rf"\A{NAME}\Z")]
-    """Of the guest in this run. It has a number appended if another machine has the same."""
+    """The guest's name in this run. It has a number appended if another machine has the same name."""
     first: Count
     """The number of the guest's first worker."""
     timeout: Annotated[float, Meta(gt=0)]
     """As in `Welcome`."""
     status: str
-    """That of the run, as JSON."""
+    """The status of the run, as JSON."""
     result: FinalModel | None = None
     """None until the run is over, and its model is written."""
     hash_seed: Annotated[str, Meta(pattern=SEED_PATTERN)] = DEFAULT_SEED
     """The ``PYTHONHASHSEED`` of the run's workers."""
     start_seed: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """With which their programs begin under ``--trainer``."""
+    """The seed with which the workers' programs begin under ``--trainer``."""
 
 
 class AskResult(Frame, tag=59):
@@ -897,7 +897,7 @@ class JobDone(Frame, tag=66):
     frozen: list[Count] = []
     """The parameters that do not require a gradient, as in `absent`."""
     finding: AuditResult | None = None
-    """Of the job's audit."""
+    """The result of the job's audit, if it had one."""
     advancing: Short = ""
     """The name of state that the helper's micro-batches advance, if it has found any."""
     read: WeightRead | None = None
@@ -905,7 +905,7 @@ class JobDone(Frame, tag=66):
     problem: InputProblem | None = None
     """Why it has given the job back, if that is for its micro-batches."""
     results: list[Packed] = []
-    """Of the calls in the job of an evaluation. An empty one has failed."""
+    """In the job of an evaluation, the result of each call. An empty one means that the call has failed."""
     worker: Count = 0
     """The helper. The host sets it."""
 
@@ -919,8 +919,10 @@ class JobDropped(Frame, tag=67):
 
 
 class Publish(Frame, tag=68):
-    """Main worker to host, while it leads: a move follows, as one `MovePiece` for each bucket in their order.
-    Answer, after the last one: `HostAnswer` with the next minibatches."""
+    """Main worker to host, while it leads: a weight delta follows, as one `MovePiece` for each bucket in their order.
+
+    Answer, after the last one: `HostAnswer` with the next minibatches.
+    """
 
     step: Count
     """As in `Push`; likewise ``gradients``."""
@@ -932,18 +934,18 @@ class Publish(Frame, tag=68):
 
 
 class MovePiece(Frame, tag=69):
-    """Main worker to host, and host to a helper at any time: a bucket of a move. Payload: the piece."""
+    """Main worker to host, and host to a helper at any time: one bucket of a weight delta. Payload: the piece."""
 
     version: Count
-    """Of the model after the move."""
+    """The version of the model after the weight delta."""
     bucket: Count
     bits: Bits
     sent: Instant
-    """When, on the sender's clock."""
+    """When the piece was sent, on the sender's clock."""
     is_finite: bool = True
-    """Of the main worker: whether its weights are. The host does not read the piece."""
+    """From the main worker: whether its weights are finite. The host does not read the piece."""
     wants_receipt: bool = False
-    """Of the host: whether the helper is to answer with `PieceTaken`."""
+    """From the host: whether the helper is to answer with `PieceTaken`."""
 
 
 class PieceTaken(Frame, tag=70):
@@ -974,14 +976,14 @@ class CheckpointPart(Frame, tag=73):
     name: CheckpointName
     offset: Count
     size: Count
-    """Of the whole file."""
+    """The bytes of the whole file."""
 
 
 class PartTaken(Frame, tag=74):
     """Worker to host, at any time: a `CheckpointPart` is written, so that the host may send another one."""
 
     wants_more: bool = True
-    """Of that checkpoint."""
+    """Whether the worker wants the rest of that checkpoint."""
 
 
 # working ahead

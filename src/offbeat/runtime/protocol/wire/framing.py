@@ -1,5 +1,4 @@
-"""The format of frames and payloads on a connection, which docs/protocol.md specifies, and a decoder for a stream of
-them."""
+"""The bytes of frames and payloads on a connection, as docs/protocol.md specifies them, and a decoder for them."""
 
 import struct
 import zlib
@@ -60,7 +59,7 @@ class PayloadPlace(IntEnum):
 
 
 class Header(NamedTuple):
-    """What a header contains about payloads."""
+    """What the header of a frame or a chunk says about its payload."""
 
     place: int  # a `PayloadPlace`
     length: int  # bytes of the frame's payload
@@ -92,7 +91,7 @@ def encode_chunk(chunk: Chunk) -> list[Data]:
 
 
 class Arrived(NamedTuple):
-    """A frame that has arrived completely."""
+    """A frame that has arrived completely, with its payload."""
 
     frame: Frame
     payload: Payload

@@ -30,7 +30,7 @@ _LANE = struct.Struct(f"<{STREAM_NAME}sIB")
 
 
 class Lane(NamedTuple):
-    """What a TCP connection is for: see `io.stream`. Lane 0 of generation 0 begins a stream."""
+    """Which lane of which stream a TCP connection is: see `net.stream`. Lane 0 of generation 0 begins a stream."""
 
     stream: bytes = bytes(STREAM_NAME)
     generation: int = 0  # rises each time all lanes are replaced

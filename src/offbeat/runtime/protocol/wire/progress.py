@@ -1,12 +1,17 @@
-"""The lines that a log shows of a long transfer: megabytes, rate and time left. The caller passes the time in."""
+"""The lines that a log shows of a long transfer: megabytes, speed and time left. The caller passes the time in."""
 
 INTERVAL = 5.0
 """Seconds between two lines about one transfer, and before the first one."""
 
 
 class TransferProgress:
-    """A transfer of ``total`` bytes that begins at the time ``now``, in seconds. ``what`` begins each line, as in
-    "sending the model to worker 1"."""
+    """Produces a log line every `INTERVAL` seconds about one long transfer.
+
+    Args:
+        what: The beginning of each line, such as "sending the model to worker 1".
+        total: The bytes of the transfer.
+        now: The time at which it begins, in seconds.
+    """
 
     def __init__(self, what: str, total: int, now: float) -> None:
         self.what, self.total, self.began = what, total, now
@@ -25,9 +30,9 @@ def describe(done: int, total: int, seconds: float) -> str:
     amount = f"{done / 1e6:,.1f} of {total / 1e6:,.1f} MB"
     if done <= 0 or seconds <= 0:
         return f"{amount} after {duration(seconds)}"
-    rate = done / seconds
-    speed = f"{rate / 1e6:,.1f} MB/s" if rate >= 1e6 else f"{rate / 1e3:.0f} kB/s"
-    return f"{amount}, {speed}, {duration(max(0, total - done) / rate)} left"
+    bytes_per_second = done / seconds
+    speed = f"{bytes_per_second / 1e6:,.1f} MB/s" if bytes_per_second >= 1e6 else f"{bytes_per_second / 1e3:.0f} kB/s"
+    return f"{amount}, {speed}, {duration(max(0, total - done) / bytes_per_second)} left"
 
 
 def duration(seconds: float) -> str:

@@ -19,11 +19,11 @@ EARLY, LATE = SharedRates(1, 30, 7, 1, (0.1,), (1.0,)), SharedRates(2, 0, 1, 0, 
 def test_the_change_that_is_latest_in_the_run_holds_and_is_in_snapshots() -> None:
     run, resumed = Dispatcher(Leases()), Dispatcher(Leases())
     assert run.answer(0, CheckIn()).bulletin.shared_rates is None
-    assert run.state()["rates"] is None
+    assert run.state_dict()["rates"] is None
     for rates, newest in ((EARLY, EARLY), (LATE, LATE), (EARLY, LATE)):
         assert run.answer(0, ShareRates(rates)).bulletin.shared_rates == newest
     run.learn_rates(None)  # as from a report without any
-    resumed.load(run.state())
+    resumed.load_state_dict(run.state_dict())
     assert resumed.answer(0, AskEpoch()).bulletin.shared_rates == LATE
 
 
@@ -31,4 +31,4 @@ def test_the_change_that_is_latest_in_the_run_holds_and_is_in_snapshots() -> Non
 def test_a_frame_with_an_invalid_rate_is_refused(rate: float) -> None:
     assert f.decode(f.encode(f.Progress(shared_rates=LATE))) == f.Progress(shared_rates=LATE)
     with pytest.raises(Corrupt):
-        f.decode(f.encode(f.Progress(shared_rates=LATE._replace(rates=(rate,)))))
+        f.decode(f.encode(f.Progress(shared_rates=LATE._replace(lrs=(rate,)))))
