@@ -1,7 +1,7 @@
 """`Attendance`: for which steps of the run the main worker's script has been there.
 
-A script with intervals asks its host to keep the other workers near: see `protocol.accounts.lead_limit`. While that holds,
-its model is as close to each step as the rounds allow, so it misses none.
+A script with intervals asks its host to keep the other workers near: see `protocol.accounts.lead_limit`. While that
+holds, its model is as close to each step as the rounds allow, so it misses none.
 """
 
 import math
@@ -13,7 +13,11 @@ from .cursor import Cursor, tolerance
 
 
 class Attendance:
-    """Of the ``worker`` with this ``cursor``. ``ask`` sends a request to its host."""
+    """Knows whether the main worker's model is close enough to a step of the run to be saved under that step's name.
+
+    A script that acts at intervals asks its host to keep the other workers near: see `LeadLimit`. While that holds, its
+    model is as close to each step as the rounds allow, so it misses none. ``ask`` sends a request to the host.
+    """
 
     def __init__(self, worker: Driver, cursor: Cursor, ask: Callable[[StayNear], object]) -> None:
         self._worker = worker
@@ -37,6 +41,7 @@ class Attendance:
             self.tell_host()
 
     def tell_host(self) -> None:
+        """Ask the host to keep the other workers near, if the script needs that."""
         if self._request is not None and not self._worker.left:
             self._ask(self._request)
 

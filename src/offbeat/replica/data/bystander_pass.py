@@ -8,8 +8,12 @@ from ...runtime.worker.lease_book import Share
 
 
 class BystanderPass:
-    """Leases nothing, and leaves the whole pass ``key`` to the other workers. A script may fail after an empty loop, so it
-    gets the ``first_item`` of its own data, which `Replica.reduce` leaves out. The pass ends at its ``first`` position."""
+    """A pass in which a helper with other data than the run's can do nothing, such as an evaluation.
+
+    It leases no minibatch, and leaves the whole pass ``key`` to the other workers. A script may fail after an empty
+    loop, so it gets the ``first_item`` of its own data, which `Replica.reduce` leaves out. The pass ends where it
+    begins, at the position ``first``.
+    """
 
     done = 0
 
@@ -19,11 +23,14 @@ class BystanderPass:
         self._first_item = first_item
 
     def items(self, skip: int, share: Share) -> Generator[Any]:
+        """Yield the one item that keeps the script's loop from being empty. It counts as a stray in ``share``."""
         share.strays += 1
         yield from self._first_item()
 
     def has_more(self) -> bool:
+        """False, because no minibatch of the run goes to this worker."""
         return False
 
     def is_cut(self) -> bool:
+        """False, because this worker does not know where the training ends."""
         return False

@@ -1,4 +1,4 @@
-"""`DataComparison`: finds out whether this worker has the run's data, and what it may do if it has not."""
+"""`DataComparison`: finds out whether this worker has the same data as the run, by sending samples to the host."""
 
 import contextlib
 import weakref
@@ -28,17 +28,20 @@ OTHER_DATA = (
 
 @dataclass
 class Sampled:
-    """A data set of which the run has a sample."""
+    """A data set of which this worker has sent a sample to the host."""
 
     data: Callable[[], object]  # a weak reference
     again: float | None  # from when another sample is cheap enough; None: the examples are random
 
 
 class DataComparison:
-    """Sends the samples of one ``worker``, and makes a helper take the main worker's passes for its own.
+    """Sends samples of a worker's data sets to the host, and fetches the main worker's passes for a helper.
 
-    ``request`` returns the host's answer, and ``warn`` is `HostClient.warn_host`. The ``rendezvous`` says whether
-    a restarted main worker may go on with other data, and where a guest keeps its copy of the run.
+    Args:
+        request: Sends a request to the host, and returns the answer.
+        warn: `HostClient.warn_host`.
+        rendezvous: Says whether a restarted main worker may go on with other data, and where a guest keeps its copy of
+            the run.
     """
 
     def __init__(
@@ -62,7 +65,7 @@ class DataComparison:
         self._digested: dict[int | None, float] = {}  # by the length of a pass: see `_has_digests`
 
     def main_opening(self, own: Opening) -> Opening | None:
-        """At a worker that is to help in the pass of its ``own`` opening, that of the main worker. This waits for it."""
+        """If this worker is to help in the pass of its ``own`` opening, wait for the main worker's, and return it."""
         if self._is_main or self._worker.left:
             return None
         main = self._request(AskMainPass(*own.key))
@@ -121,7 +124,7 @@ class DataComparison:
             self._sampled[id(data)] = Sampled(weakref.ref(data), again)
 
     def tell_of_other_data(self) -> None:
-        """Say so once, if this helper has any. A mark in its copy of the run keeps it from taking over unasked."""
+        """Warn once if this helper has other data. A mark in its copy of the run keeps it from taking over unasked."""
         if self._has_told or not self._worker.has_other_data:
             return
         self._has_told = True

@@ -1,6 +1,12 @@
-"""`Cursor`: how far a worker has come in the steps of its run.
+"""Where a worker stands in the steps of its run, and where those steps end.
 
-A *position* counts the minibatches of all passes and all workers, from 1 on. With accumulation, it counts their lists.
+A *position* counts the minibatches of all passes and all workers, from 1 on. With gradient accumulation, it counts
+steps. A worker takes only some of them, so its own position advances in jumps. The `Cursor` has that position, and the
+other classes deal with what follows from the jumps:
+
+- `Attendance`: the main worker may jump over a step at which its script would save.
+- `RunLength`: the scripts of the workers may disagree about the last step.
+- `Fillers`: a script may ask for a minibatch after other workers have taken the last ones.
 """
 
 from ...runtime.protocol.accounts.minibatches import EPOCHS, NEAR, PassKey
@@ -12,11 +18,14 @@ def tolerance(interval: int) -> int:
 
 
 class Cursor:
-    """The positions of one worker. Only its methods change them."""
+    """The position of one worker in its run, and the positions at which it began and will end.
+
+    Only its own methods change its fields.
+    """
 
     def __init__(self, max_steps: int | None) -> None:
         self.position = 0
-        """That of the furthest minibatch that this worker has begun."""
+        """The position of the furthest minibatch that this worker has begun."""
         self.stepped = 0
         """The `position` at the last step."""
         self.reached = 0

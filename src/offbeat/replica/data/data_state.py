@@ -1,6 +1,7 @@
-"""Which minibatches are in the run's model, for a script's own checkpoints: `Replica.data_state`.
+"""Saves and restores a run's place in its data, for a script that writes checkpoints of its own.
 
-Workers take their minibatches at their own pace, so no single number says which ones are done. The host knows the set.
+Workers take their minibatches at their own pace, so no single number says which ones are done. `data_state` gets the
+set from the host. `LoaderState` serves a script that saves the state of its loader instead.
 """
 
 from collections.abc import Mapping

@@ -14,7 +14,11 @@ FIELDS = 16
 
 
 def require_same(data: Any, passes: Passes) -> None:
-    """Raise ``ValueError`` unless ``data`` are those of the first worker that has passed any."""
+    """Check the ``data`` from which a script draws its own minibatches: see `Replica.steps`.
+
+    Raises:
+        ValueError: They differ from those of the first worker that has passed any, or cannot be compared.
+    """
     terms = passes.worker.terms
     if data is None:
         if terms.has_invitation and terms.worker >= terms.workers:

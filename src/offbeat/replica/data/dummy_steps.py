@@ -1,8 +1,8 @@
 """Steps that a script goes through although the run has no use for them.
 
 Alone, a pass before the last step is never empty. So a script may call ``next`` on a new iterator, or cycle over its
-loader, until it looks at ``global_step`` again. In a run, other workers may have taken all that was left. Such a script then
-gets a *filler*: the first minibatch of its data, for which no step is taken.
+loader, until it looks at ``global_step`` again. In a run, other workers may have taken all that was left. Such a script
+then gets a *filler*: the first minibatch of its data, for which no step is taken.
 """
 
 import inspect
@@ -18,7 +18,12 @@ CYCLING = 100
 
 
 class Fillers:
-    """The fillers of the worker with this ``cursor``."""
+    """Gives a script a dummy minibatch, a *filler*, where an empty pass would break its loop.
+
+    Alone, a pass before the last step is never empty. So a script may call ``next`` on a new iterator, or cycle over
+    its loader, until it looks at ``global_step`` again. In a run, other workers may have taken all that was left. Such
+    a script then gets the first minibatch of its data, for which no step is taken.
+    """
 
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor
@@ -54,7 +59,11 @@ class Fillers:
             self._is_in_use = False
 
     def try_replace_step(self) -> bool:
-        """Whether the step that the script asks for has only fillers. It then stands for the other workers' steps."""
+        """If the script asks for a step that has only fillers, count the other workers' steps in its place.
+
+        Returns:
+            Whether that was the case, so that the caller must not take the step.
+        """
         cursor = self._cursor
         if not self._is_in_use or cursor.is_before_step:
             return False

@@ -15,7 +15,7 @@ from ...core.signatures import signature_of
 
 
 class _Lead(NamedTuple):
-    """What a scheduler follows: see `follow`."""
+    """What a scheduler that was passed to `follow` needs for its steps. Its subclass keeps this."""
 
     kind: type[Any]  # the scheduler's original class
     due: Callable[[], int]
@@ -46,8 +46,16 @@ def follow(
     around: Callable[[], AbstractContextManager[None]],
     on_argument: Callable[[], None] = lambda: None,
 ) -> None:
-    """From now on ``scheduler.step()`` advances it to ``due()`` steps. With arguments it calls ``on_argument``, and steps
-    once. All its steps are taken inside of ``with around()``."""
+    """Make ``scheduler.step()`` advance the scheduler to ``due()`` steps from now on, however many steps that takes.
+
+    The object gets a subclass of its own class. An attribute ``step`` would be simpler, but the attributes of a
+    scheduler are its ``state_dict()``. Copies and pickles have the original class, and follow nothing.
+
+    Args:
+        due: Returns how many steps the scheduler should have taken by now.
+        around: All steps of the scheduler are taken inside of ``with around()``.
+        on_argument: Is called if the script passes an argument to ``step``. The scheduler then steps just once.
+    """
     _subclass(scheduler, _Lead(_lead(scheduler).kind, due, around, on_argument), step=_step)
 
 
@@ -96,8 +104,9 @@ def advance(scheduler: Any, steps: int) -> None:
 
 
 def rewind(scheduler: Any) -> None:
-    """Take a scheduler of ``torch.optim.lr_scheduler`` back to its beginning, as far as it has a formula for its rates."""
-    for part in reversed(parts := getattr(scheduler, "_schedulers", ())):  # the first one sets the rates
+    """Take a scheduler of ``torch.optim.lr_scheduler`` back to its beginning, as far as it has a formula for its
+    learning rates."""
+    for part in reversed(parts := getattr(scheduler, "_schedulers", ())):  # the first one sets the learning rates
         rewind(part)
     lead = _lead(scheduler)
     with lead.around(), warnings.catch_warnings(action="ignore"):

@@ -21,7 +21,10 @@ MOST_BYTES = 1 << 22
 
 
 class RandomSource(NamedTuple):
-    """How to get, set and seed the state of one generator. ``put`` also takes a state that has been through JSON."""
+    """One interface to a random generator of torch, Python or numpy.
+
+    ``put`` sets a state that ``get`` has returned, also after that has been through JSON.
+    """
 
     get: Callable[[], Any]
     put: Callable[[Any], Any]

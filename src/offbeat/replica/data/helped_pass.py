@@ -1,12 +1,12 @@
-"""A helper's minibatches of a pass: the steps of its jobs, which the main worker has leased.
+"""The micro-batches that a helper computes in shared steps. It leases none: they come with the main worker's jobs.
 
-Most jobs carry their micro-batches. For the others the helper has its own loader, and `shared_steps.script.inputs` says how
-they are checked.
+Most jobs carry their micro-batches. For the others the helper runs its own loader, and checks what that makes against
+the job's fingerprints, as `shared_steps.script.inputs` describes.
 
-The main worker takes the steps in their order. So such a helper loads the next one before it has its job, and a loader
-with processes reads ahead as it does alone. A step for which no job comes is passed over. If loading takes longer than a
-job, a helper that began to load only for its job would stay behind for ever. So it gives such a job back, and loads the
-step after it.
+The main worker takes the steps in their order. So a helper with its own loader loads the next step before it has a job
+for it, and a loader with processes reads ahead as it does alone. A step for which no job comes is passed over. If
+loading takes longer than a job, a helper that began to load only for its job would stay behind for ever. So it gives
+such a job back, and loads the step after it.
 """
 
 from collections import deque
@@ -32,10 +32,16 @@ SLOW = 0.25
 
 
 class HelpedPass:
-    """Has the micro-batches for a helper's jobs in an ``indexed`` pass, and counts those in ``share``: see `JobData`.
+    """Provides the micro-batches for a helper's jobs in one pass. It implements `JobData`.
 
-    They are always the main worker's, apart from random numbers: a job carries them to the ``model``'s device, or they come
-    from this worker's loader and match its fingerprints. ``needs_step``: the script's loop is its own.
+    They are always the main worker's, apart from random numbers: either a job carries them, or they come from this
+    worker's loader and match the job's fingerprints.
+
+    Args:
+        indexed: The order and the length of the pass.
+        share: Counts what this worker has had of the pass.
+        model: Carried micro-batches go to its device.
+        needs_step: Whether the loop is the script's own, which may fail after a pass without any step.
     """
 
     def __init__(self, indexed: IndexedPass, share: Share, model: nn.Module, needs_step: bool) -> None:
@@ -49,24 +55,28 @@ class HelpedPass:
         self._half = half_of(model)
         self._needs_step = needs_step
         self._loader: OwnLoader | None = None  # while jobs come without micro-batches
-        self._last: HelperJob | None = None  # whose step the script has had
-        self._carrier: HelperJob | None = None  # the last one that has carried its micro-batches
-        self._joins = 0  # the worker's, at the last job
+        self._last: HelperJob | None = None  # the last job whose step the script has had
+        self._carrier: HelperJob | None = None  # the last job that has carried its micro-batches
+        self._joins = 0  # how often the worker had joined the run at the last job
         indexed.read_by(self.has_more, follows_main=True)
 
     def has_more(self) -> bool:
+        """Whether the pass has a step after that of the last job."""
         return self._last is None or self._last.lease.minibatch + 1 not in (self.opening.length, self.opening.limit)
 
     def take_need_for_step(self) -> bool:
+        """Whether the script still needs a step, since it has had none in this pass. Only the first call says yes."""
         is_needed = self._needs_step and not self._indexed.is_served
         self._needs_step = False
         return is_needed and self.opening.limit != 0 and not self._passes.host.stopped()
 
     def close(self) -> None:
+        """End the pass for this helper, and release its loader."""
         self.has_ended = True
         self._loader = None  # so that its processes end
 
     def prepare(self) -> None:
+        """Use the time before the next job: load its step in advance, and tell the host what it may not know."""
         if self._loader is not None:
             self._loader.load_ahead()
         if not self._passes.worker.left:
@@ -74,6 +84,11 @@ class HelpedPass:
             self._passes.comparison.tell_of_other_data()
 
     def micro_batches_of(self, job: HelperJob) -> list[Any]:
+        """All micro-batches of the step that ``job`` belongs to. This also counts the step.
+
+        Raises:
+            JobDeclined: This helper cannot get the main worker's micro-batches, or not in time.
+        """
         if self._indexed.agree_again():  # the loader has the old order
             self._loader = None
         is_rehearsal = not job.number
@@ -87,6 +102,7 @@ class HelpedPass:
         return micro_batches
 
     def _count(self, job: HelperJob) -> None:
+        """Move this worker's position to the step of ``job``."""
         indexed, joins = self._indexed, self._passes.worker.joins
         has_gone_back = self._last is not None and joins != self._joins and job.position <= self._last.position
         if has_gone_back:  # the script's sums have the steps that the run repeats
@@ -98,6 +114,7 @@ class HelpedPass:
         self._passes.count(job.lease, job.position)
 
     def _carried(self, job: HelperJob, carrier: HelperJob) -> list[Any]:
+        """The micro-batches for ``job`` that the ``carrier`` has brought, which is ``job`` except in a rehearsal."""
         self._loader = None
         try:
             micro_batches = self._unpacked(carrier)
@@ -111,6 +128,10 @@ class HelpedPass:
         return micro_batches
 
     def _unpacked(self, job: HelperJob) -> list[Any]:
+        """Decode the micro-batches that ``job`` carries, on this worker's device and in its half precision.
+
+        Only classes that this worker's own loader makes are rebuilt, so it loads a step if one is still unknown.
+        """
         destination, classes = Destination(self._device), self._passes.own_classes
         sender_half = None if job.half is None else DTYPES[job.half]
         if sender_half is not None and self._half is not None and sender_half is not self._half:
@@ -142,6 +163,7 @@ class HelpedPass:
         return source.reload(indices, 0) or next(source.load([indices]))
 
     def _loaded(self, job: HelperJob) -> list[Any]:
+        """The micro-batches for ``job`` from this worker's own loader, which is restarted if it cannot reach them."""
         loader = self._loader
         suits = loader is not None and (not job.number or job.parts == loader.parts)
         step = loader.take(job) if loader is not None and suits else None
@@ -156,7 +178,7 @@ class HelpedPass:
         return self._checked(job, step)
 
     def _checked(self, job: HelperJob, step: DrawnStep) -> list[Any]:
-        """The micro-batches of a ``step``, if they are what the main worker has for a ``job``."""
+        """Return the micro-batches of ``step`` if they match the fingerprints of ``job``. Else raise `JobDeclined`."""
         reload, joined = self._indexed.source.reload, step.joined
         own = step.loaded[: len(step.loaded) - len(joined)]
         whole = step.loaded[len(own) :] or own
@@ -174,7 +196,7 @@ class HelpedPass:
 
 
 class DrawnStep(NamedTuple):
-    """A step that a helper's loader has drawn."""
+    """A step whose indices a helper's loader has drawn, with its micro-batches once they are loaded."""
 
     number: int  # in the pass
     indices: list[Any]
@@ -183,7 +205,7 @@ class DrawnStep(NamedTuple):
 
 
 class OwnLoader:
-    """Runs a helper's loader over the steps of an ``indexed`` pass that it expects jobs for, from that of the ``first`` on."""
+    """Runs a helper's own loader one step ahead of its jobs, beginning with the step of the job ``first``."""
 
     def __init__(self, indexed: IndexedPass, first: HelperJob) -> None:
         self.parts = first.parts
@@ -191,12 +213,13 @@ class OwnLoader:
         self._guesses = StepGuesses(indexed, first)
         self._steps = indexed.source.load(self._guesses)
         self._ready: DrawnStep | None = None
-        self._loading = 0.0  # the seconds that this one has taken
-        self._computing = 0.0  # and the last job
-        self._taken: tuple[int, float, bool] | None = None  # its step and its start, and whether it has waited for that
+        self._loading = 0.0  # the seconds that loading the last step has taken
+        self._computing = 0.0  # the seconds that the last job has taken
+        self._taken: tuple[int, float, bool] | None = None  # a job's step, its start, and whether it waited
 
     @property
     def _is_slow(self) -> bool:
+        """Whether loading a step takes longer than computing a job, and long enough to matter."""
         return self._loading > max(SLOW, self._computing)
 
     def load_ahead(self) -> None:
@@ -211,13 +234,18 @@ class OwnLoader:
             self._load()
 
     def _load(self) -> None:
+        """Take the next step from the loader, and measure how long that takes."""
         began = self._now()
         loaded = next(self._steps, None)
         self._ready = None if loaded is None else self._guesses.drawn.popleft()._replace(loaded=loaded)
         self._loading = self._now() - began
 
     def take(self, job: HelperJob) -> DrawnStep | None:
-        """The step of a ``job``; None if the loader has ended before. Raises `JobDeclined` if it would come too late."""
+        """Load up to the step of ``job``, and return it; None if the loader has ended before it.
+
+        Raises:
+            JobDeclined: The step would be loaded too late.
+        """
         number, has_waited = job.lease.minibatch, self._ready is None
         if has_waited:
             self._load()
@@ -239,7 +267,7 @@ class OwnLoader:
 
 
 class StepGuesses:
-    """Yields the indices of the steps of an ``indexed`` pass for a loader, from that of the ``first`` job on."""
+    """The sampler of an `OwnLoader`: yields the indices of the steps for which the helper expects jobs."""
 
     def __init__(self, indexed: IndexedPass, first: HelperJob) -> None:
         self.following = first.lease.minibatch
@@ -257,15 +285,20 @@ class StepGuesses:
             yield indices + joined
 
     def _joined(self, indices: list[Any]) -> list[Any]:
-        """Padding depends on all examples of a micro-batch, so only the main worker's whole ones can be compared."""
+        """The indices of the main worker's micro-batches, if this helper's are parts of those; else nothing.
+
+        Padding depends on all examples of a micro-batch, so only the main worker's whole ones can be compared.
+        """
         if self._parts == 1 or not self._indexed.source.joins_minibatches:
             return []
         return [list(chain(*indices[k : k + self._parts])) for k in range(0, len(indices), self._parts)]
 
 
 def _fits(job: HelperJob, count: int, indices: list[Any]) -> bool:
-    """Whether a step of ``count`` micro-batches with these ``indices`` has those of a ``job``. Parts are equal, unlike
-    those of a last step."""
+    """Whether a step of ``count`` micro-batches with these ``indices`` has all that ``job`` asks for.
+
+    Parts of micro-batches must have equal sizes, which those of the last step of a pass may not.
+    """
     if job.parts == 1:
         return job.last_micro_batch < count
     is_even = len({len(each) for each in indices if isinstance(each, list)}) <= 1

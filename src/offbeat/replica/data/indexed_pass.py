@@ -1,7 +1,8 @@
 """One pass over data that have indices: its order, its length, and its place in the run.
 
-Each worker lists the order of a pass from the same origin. It then gets its minibatches in one of two ways, and may change
-between them within the pass: `leased_pass` leases them, and `helped_pass` has those of the main worker's jobs.
+Each worker lists the order of a pass from the same random states, its *origin*: see `origins`. So a minibatch has the
+same number everywhere. A worker then gets its minibatches in one of two ways, and may change between them within the
+pass: `leased_pass` leases them from the host, and `helped_pass` has those of the main worker's jobs.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,7 +24,11 @@ UNKNOWN_ORDER = (
 
 
 class IndexedPass:
-    """The pass ``key`` over a ``source``, as one worker knows it."""
+    """What one worker knows about the pass ``key`` over a ``source``: the indices of each minibatch, and the bounds.
+
+    Making one may wait for the host: a helper takes the length and the order of the main worker's pass, and a pass
+    without a length gets its first position from the run.
+    """
 
     def __init__(self, passes: Passes, source: DataSource, key: PassKey, plan: PassPlan) -> None:
         self.passes = passes
@@ -45,7 +50,7 @@ class IndexedPass:
         self.done = 0
         """Minibatches of the pass, up to the last one that this worker has begun."""
         self.is_served = False
-        """Whether this worker has got one."""
+        """Whether this worker has got a minibatch in its loop over the pass."""
         self.has_more: Callable[[], bool] = lambda: False
         """Returns whether another minibatch follows: see `read_by`."""
         self._follows_main = False
@@ -63,18 +68,26 @@ class IndexedPass:
         return self.end < self.first + self._length()
 
     def read_by(self, has_more: Callable[[], bool], follows_main: bool = False) -> None:
-        """Record how the worker gets its minibatches from now on. With ``follows_main``, they are the main worker's."""
+        """Record how the worker gets its minibatches from now on.
+
+        Args:
+            has_more: Returns whether another minibatch follows.
+            follows_main: Whether they come with the main worker's jobs, so that its pass decides the length.
+        """
         self.has_more = has_more
         self._follows_main = follows_main and self._is_adopted
 
     def _length(self) -> int:
-        """The minibatches of the pass. If they must be counted, that ends somewhere after the limit."""
+        """The number of minibatches in the pass. If they must be counted, the count may stop soon after the limit."""
         if self.opening.length is not None:
             return self.opening.length
         return self._main_length() if self._follows_main and not self.passes.worker.left else self._own_length()
 
     def _main_length(self) -> int:
-        """As far as the main worker has come. A helper's own data may have another end, and take long to read."""
+        """The length of the main worker's pass, or else how far that worker has come in it.
+
+        A helper's own data may have another end, and take long to read.
+        """
         key = self.opening.key
         if (length := self.passes.host.request(AskMainPass(*key)).length) is not None:
             return length
@@ -83,11 +96,12 @@ class IndexedPass:
         return done + 1 if done == self.opening.limit else done
 
     def _own_length(self) -> int:
+        """Count the minibatches by listing this worker's order."""
         with preserved(self.source.owners):
             return self.listing.order.count(self.opening.limit)
 
     def indices_of(self, index: int) -> list[Any] | int:
-        """The indices of a minibatch, or the length of the pass if it ends before."""
+        """The indices of the examples in minibatch ``index``, or the length of the pass if that ends before it."""
         order = self.listing.order
         try:
             return order[index]
@@ -96,8 +110,11 @@ class IndexedPass:
             return order.length
 
     def agree_again(self) -> bool:
-        """Take the run's order if that may have changed, and return whether it has. The run may have gone back since the
-        worker last joined, and the main worker may begin a pass anew until another one has a part of it."""
+        """Take the run's order again if that may have changed, and return whether it has.
+
+        The run may have gone back since the worker last joined. Also, the main worker may begin a pass anew until
+        another worker has a part of it.
+        """
         if self._joins == self.passes.worker.joins:
             return False
         self._joins = self.passes.worker.joins
@@ -105,7 +122,7 @@ class IndexedPass:
 
     @contextmanager
     def opened(self, skip: int) -> Iterator[None]:
-        """Inside of ``with``, the worker takes part in the pass, of which the run leaves out the first ``skip`` minibatches."""
+        """Inside of ``with``, the worker takes part in the pass. The run leaves out its first ``skip`` minibatches."""
         passes = self.passes
         is_whole = has_ended = False
         passes.begin_leasing(self, self.opening.number)
@@ -121,6 +138,7 @@ class IndexedPass:
             self.listing.end(None if has_ended else self.done)
 
     def _begin(self, skip: int) -> None:
+        """Agree on the order with the run, have the data compared, and tell the host what is left out."""
         passes, opening, plan = self.passes, self.opening, self.plan
         if opening.limit != 0:
             self.listing.begin()
@@ -134,7 +152,10 @@ class IndexedPass:
             passes.host.request(SkipFirst(opening, count, is_start=count > skip or passes.share is None))
 
     def _has_ended(self) -> bool:
-        """After the loop over a shuffled pass, whether a plain one would have come to the end of its sampler."""
+        """After a shuffled pass: whether the script alone would have read its sampler to the end.
+
+        That decides how far the script's random generators are advanced.
+        """
         if self.listing.origin is None or self.passes.worker.left:
             return False
         is_listed = self.listing.order.length is not None

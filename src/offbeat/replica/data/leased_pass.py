@@ -1,7 +1,10 @@
-"""A worker's minibatches of a pass, by leases: those of whole steps, and all of the main worker's in shared ones.
+"""The minibatches that a worker leases from the host: its own in whole steps, and all if it leads shared steps.
 
-A lease is an index into the order of a pass. The run gives each to one worker, and those of a lost worker to another one: see
-`offbeat.runtime.protocol.accounts.leases`.
+A lease is an index into the order of a pass. The run gives each to one worker, and those of a lost worker to another
+one: see `offbeat.runtime.protocol.accounts.leases`. A `LeasedPass` acts as the batch sampler of the script's loader, so
+a loader that reads ahead also leases ahead.
+
+Machines that join by an invitation may have their own ``batch_size``: see `ResizedPass`.
 """
 
 import math
@@ -28,29 +31,37 @@ worker waits for the others' last minibatches."""
 
 
 class Loading(NamedTuple):
-    """A minibatch that the loader has drawn, and that has not begun."""
+    """A minibatch whose indices the loader has drawn, and that the script has not got yet."""
 
-    last: Ticket  # from which it has its last example
-    tickets: list[Ticket]  # that it uses up
+    last: Ticket  # the lease from which it has its last example
+    tickets: list[Ticket]  # the leases that it uses up
     indices: list[Any]
     place: Lease  # its pass, and its index in the script's own loader
 
     @property
     def is_void(self) -> bool:
+        """Whether the worker has lost the lease meanwhile, so that the script must not get the minibatch."""
         return self.last.stage is Stage.VOID
 
 
 class OtherPass(NamedTuple):
-    """Another pass than the script's, of which the run has given this worker a lease."""
+    """A pass other than the one that the script is in, of which the run has given this worker a lease."""
 
     key: PassKey
-    joins: int  # the worker's, since the run's order may be another one after it has joined again
+    joins: int  # how often the worker had joined: the run's order may be another one after a further join
     listing: PassOrder | None  # None if its order differs here
 
 
 class LeasedPass:
-    """Leases the minibatches of an ``indexed`` pass, and counts them in ``share``. Iterating over it yields their indices,
-    for a loader. ``weight`` is the `Passes.weight` of its steps."""
+    """Leases this worker's minibatches of one pass, and loads them. `items` yields them for the script.
+
+    Iterating over the object itself yields their indices. Only the loader does that.
+
+    Args:
+        indexed: The order and the length of the pass.
+        share: Counts what this worker has had of the pass.
+        weight: How much each of its steps counts: see `Passes.weight`.
+    """
 
     def __init__(self, indexed: IndexedPass, share: Share, weight: float = 1.0) -> None:
         self.indexed = indexed
@@ -63,23 +74,27 @@ class LeasedPass:
         self.weight = weight
         self.loading: deque[Loading] = deque()
         self._indices_begun: list[Any] = []  # of the last minibatch that it has begun
-        self._asked_at = 0.0  # when the script has asked for that
+        self._asked_at = 0.0  # when the script has asked for that minibatch
         self._is_called_away: Callable[[], bool] = lambda: False  # see `items`
         self._ahead: deque[list[Any]] = deque()  # indices that `has_more` has leased, and the loader has not drawn
         self._loaded: ReadAhead[Any] | None = None  # the loader, while the worker leases
-        self._other: OtherPass | None = None  # the last one of which it had a lease
+        self._other: OtherPass | None = None  # the last other pass of which it had a lease
         self._exhausted: int | None = None  # `LeaseBook.voidings` when the run had no more for it
         self._has_waited = False  # see `has_more`
-        self._waits = False
+        self._waits = False  # whether it is waiting there for the minibatches that others hold
         self._has_answered = False  # whether it has sent a sample because the run has asked for one
         self._own_only = False  # whether leases of other passes are refused
 
     def opened(self, skip: int) -> AbstractContextManager[None]:
-        """`IndexedPass.opened`, without the first ``skip`` minibatches of the script's own loader."""
+        """`IndexedPass.opened`, where ``skip`` counts the minibatches of the script's own loader."""
         return self.indexed.opened(skip)
 
     def items(self, until: Callable[[], bool] = lambda: False) -> Generator[Any]:
-        """This worker's minibatches, as long as the run has any for it, or ``until`` it is needed for something else."""
+        """Yield this worker's minibatches, as long as the run has any for it.
+
+        Args:
+            until: Returns whether to stop early, because the worker is needed as a helper.
+        """
         self.indexed.read_by(self.has_more)
         self._is_called_away = until
         self._exhausted = None
@@ -96,6 +111,7 @@ class LeasedPass:
             self._give_back()
 
     def _begun(self, minibatches: Iterator[Any]) -> Iterator[Any]:
+        """Yield those of the loader's ``minibatches`` that the worker still holds, and mark each as begun."""
         passes = self.passes
         for minibatch in minibatches:
             if self.worker.wants_sample and not self._has_answered and passes.running == 1:
@@ -112,13 +128,15 @@ class LeasedPass:
             self._begin()
 
     def as_step(self, micro_batches: list[Any]) -> OwnStep:
-        """The minibatch that `items` has just yielded, which is a list of ``micro_batches``."""
+        """Describe the ``micro_batches`` that `items` has just yielded as a step that may be shared."""
         reload = partial(self.source.reload, self._indices_begun)
         return OwnStep(micro_batches, self.worker.now() - self._asked_at, reload, self._peek, self.share)
 
     def _peek(self) -> tuple[Any, Lease] | None:
-        """Load the minibatch that follows the present one, and return it with its lease. None if the pass has no further
-        one, or if the loader fails: the loop then gets that error in its turn."""
+        """Load the minibatch that follows the present one, and return it with its lease.
+
+        Returns None if the pass has no further one, or if the loader fails. The loop then gets that error in its turn.
+        """
         if self._loaded is None or self.indexed.done in (self.opening.length, self.opening.limit):
             return None
         if not (item := self._loaded.peek()) or not self.loading:
@@ -127,19 +145,21 @@ class LeasedPass:
         return None if is_void or place.key != self.opening.key else (item[0], place)
 
     def _give_back(self) -> None:
-        """Give up the minibatches that the loader has drawn."""
+        """Return the leases of the minibatches that the loader has drawn, and the script has not got."""
         self.worker.book.move([ticket for one in self.loading for ticket in one.tickets], Stage.VOID)
         self.loading.clear()
         self._ahead.clear()
 
     def _load(self) -> Iterator[Any]:
+        """Start the script's loader, with this object as its sampler."""
         return self.source.load(self)
 
     def has_more(self) -> bool:
         """Whether another minibatch follows. It is leased, but not loaded, since that may draw random numbers.
 
-        No later pass would make up for a minibatch of the run's last one. So there the main worker has the run commit its
-        own, and waits until those of the others are committed too, or have come back.
+        If a minibatch of the run's last pass came back late, no later pass would make up for it. So there the main
+        worker has the run commit its own minibatches, and waits until those of the others are committed too, or have
+        come back.
         """
         if not all(one.is_void for one in self.loading):
             return True
@@ -157,13 +177,16 @@ class LeasedPass:
 
     @property
     def _has_run_out(self) -> bool:
-        """Whether the loader has drawn all that the run had. It may also have ended by itself."""
+        """Whether the loader has stopped because the run had no more minibatches, and not for a reason of its own."""
         return self._exhausted is not None or bool(self._ahead)
 
     @property
     def _ends_run(self) -> bool:
-        """Whether no later pass would make up for this one, with a method that commits each step by the end of its pass.
-        That holds for the main worker's last pass, and for each pass over a stream."""
+        """Whether this worker must wait at the end of the pass for minibatches that others may return.
+
+        That holds for the main worker's last pass, and for each pass over a stream, because no later pass would make
+        up for them. It needs a method that commits each step by the end of its pass.
+        """
         passes = self.passes
         worker = self.worker
         key = self.opening.key
@@ -195,7 +218,7 @@ class LeasedPass:
         return None
 
     def _begin(self) -> bool:
-        """Mark the next minibatch as begun. Returns False if it is void."""
+        """Mark the loader's next minibatch as begun, and count it. Returns False if its lease is void."""
         if not self.loading:
             if not self.indexed.is_served:
                 raise ValueError(
@@ -226,8 +249,11 @@ class LeasedPass:
         )
 
     def _count(self, place: Lease) -> None:
-        """Count a minibatch at about the run's position. One that is late takes that of the run's last answer. One that
-        is early, because others have reserved all before it, goes no further than the run may have come since."""
+        """Count a minibatch at about the position that the run has reached, which is what schedules follow.
+
+        A late minibatch takes the position of the host's last answer. One that is early, because others have reserved
+        all before it, goes no further than the run may have come since that answer.
+        """
         front = self.worker.front
         opening = self.opening
         position = self._position(place)
@@ -247,11 +273,11 @@ class LeasedPass:
         return self._position(self._place_of(lease))
 
     def _place_of(self, lease: Lease) -> Lease:
-        """The index of a leased minibatch in the script's own loader."""
+        """Convert a lease to the index that its minibatch has in the script's own loader."""
         return lease
 
     def _lease(self) -> tuple[Ticket, list[Any]] | None:
-        """The next lease and its indices; None at the end."""
+        """Lease the next minibatch, and wait if the host says so. Returns its ticket and indices; None at the end."""
         passes = self.passes
         worker = self.worker
         if self._exhausted == worker.book.voidings or worker.left or self._is_called_away():
@@ -297,11 +323,12 @@ class LeasedPass:
         return None
 
     def _note_missed(self) -> None:
+        """Record that the pass was over before this worker came to it."""
         if not self.plan.is_whole_run:  # `Replica.steps` is told where to begin
             self.passes.note_missed_pass(self.opening.key)
 
     def _indices(self, lease: Lease) -> list[Any] | None:
-        """The indices of a minibatch. None beyond the end of the pass, and for a pass whose order differs here."""
+        """The indices of a leased minibatch; None beyond the end of the pass, or if its pass has another order here."""
         self.indexed.agree_again()
         if lease.key != self.opening.key:
             if (other := self._listing_of(lease.key)) is None:
@@ -323,7 +350,7 @@ class LeasedPass:
         return found
 
     def _listing_of(self, key: PassKey) -> PassOrder | None:
-        """The order of another pass; None if it differs here."""
+        """The order of another pass than the script's; None if this worker would list it differently from the run."""
         if self._other is None or (self._other.key, self._other.joins) != (key, self.worker.joins):
             with preserved(self.source.owners):
                 other = PassOrder(self.passes.origins, self.source, key, self.plan.set_epoch)

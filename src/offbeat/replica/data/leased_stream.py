@@ -1,9 +1,9 @@
-"""A pass over a stream.
+"""Shares a pass over a stream, such as an ``IterableDataset``, among the workers.
 
-Its items are leased by their numbers, as the minibatches of a data set are, so those of a lost worker go to another one.
-Each worker reads the whole stream, and uses the items that it has leased. A lease may lie behind what it has read, if a
-worker has returned it. So it keeps the last items that it has passed over, and for an older one it reads the stream
-again. Of an iterator, which allows no second reading, it also keeps the last ones that it has used.
+Its items are leased by their numbers, as the minibatches of a data set are, so those of a lost worker go to another
+one. Each worker reads the whole stream, and uses the items that it has leased. A lease may lie behind what a worker has
+read, if another one has returned it. So a worker keeps the last items that it has passed over, and for an older one it
+reads the stream again. An iterator allows no second reading, so there it also keeps the last items that it has used.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -33,7 +33,7 @@ END: Any = object()
 
 
 class NumberedStream(DataSource):
-    """One pass over a stream, whose items are read by their numbers."""
+    """Makes one pass over a stream look like a `DataSource`, in which the index of an item is its number."""
 
     def __init__(self, source: StreamSource, passes: Passes, key: PassKey, plan: PassPlan) -> None:
         self.source, self.passes = source, passes
@@ -109,7 +109,7 @@ class NumberedStream(DataSource):
 
 
 class IndexedStream(IndexedPass):
-    """Such a pass. The indices of a minibatch are the number of its item."""
+    """The `IndexedPass` of a stream. The indices of a minibatch are just the number of its item."""
 
     def __init__(self, passes: Passes, source: StreamSource, key: PassKey, plan: PassPlan) -> None:
         self.stream = NumberedStream(source, passes, key, plan)
@@ -144,7 +144,7 @@ class IndexedStream(IndexedPass):
 
 
 class LeasedStream(LeasedPass):
-    """Leases the items of such a pass."""
+    """The `LeasedPass` of a stream. It also deals with a last step that has fewer micro-batches than the others."""
 
     indexed: IndexedStream
 

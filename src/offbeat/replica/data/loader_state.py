@@ -14,7 +14,10 @@ PLACE = "offbeat"
 
 
 class LoaderState:
-    """Takes the place of a loader's ``state_dict``, and reads what its ``load_state_dict`` was given."""
+    """Keeps the ``state_dict`` of torchdata's ``StatefulDataLoader`` correct, although `Replica.shard` uses a copy.
+
+    It takes the place of the loader's ``state_dict`` method, and reads what its ``load_state_dict`` was given.
+    """
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader

@@ -1,4 +1,9 @@
-"""TODO"""
+"""`PassNumbering`: gives each pass of a script the number by which all workers know it, and runs its loop over epochs.
+
+Within an epoch that the script has named, the first pass is in the series `EPOCHS`, the second in series 1, and so on.
+Other passes are in the series `COUNTED`, and are numbered in the order in which the script begins them. A script that
+joins late, or resumes from a checkpoint of its own, must not begin at 0, so its first number is decided here too.
+"""
 
 from collections.abc import Callable, Iterator
 
@@ -15,6 +20,14 @@ from .run_length import RunLength
 
 
 class PassNumbering:
+    """Decides which epoch and which pass a script is in.
+
+    Args:
+        length: Limits the script's epochs to those of the main worker.
+        loaded: Signs of what the script had loaded into its model and optimizer before the replica was made.
+        is_at_limit: Returns whether the run has taken the script's ``max_steps``.
+    """
+
     def __init__(
         self,
         host: HostClient,
@@ -55,7 +68,11 @@ class PassNumbering:
         self._in_epoch = 0  # how many of its passes have begun
 
     def epochs(self, epochs: range, on_epoch: Callable[[int], None] | None = None) -> Iterator[int]:
-        """See `Replica.epochs`. ``on_epoch`` is called with each epoch, before it begins."""
+        """Yield those of the ``epochs`` that the run has not left behind: see `Replica.epochs`.
+
+        Args:
+            on_epoch: Is called with each epoch, before it begins.
+        """
         if epochs.step != 1 or epochs.start < 0:
             raise ValueError(f"epochs: {epochs} must go up by one, from 0 or more")
         self._model.offer_initial()
@@ -105,9 +122,15 @@ class PassNumbering:
         self._notes.write(MAIN_EPOCH, epoch)
 
     def resume(self, done: Done, run: Done, first: int, step: int, start: int) -> None:
-        """Continue at the ``step`` of a checkpoint, in a pass that follows the position ``first``. The checkpoint has
-        ``done`` these minibatches, and all up to the position ``start``. The ``run`` may have done more. If it has
-        done less, it keeps its own place."""
+        """Continue from a script's own checkpoint. If that is ahead of the run, the run keeps its own place.
+
+        Args:
+            done: The minibatches that are in the checkpoint's model.
+            run: Those that are in the run's model, which may be more.
+            first: The position before the pass in which the script continues.
+            step: The step of the checkpoint.
+            start: The position up to which all steps were taken before the run.
+        """
         self.ahead_at = step if done.extent > run.extent else None
         if self.ahead_at is not None:
             self._host.warn_host(
@@ -133,8 +156,12 @@ class PassNumbering:
         return "; `for epoch in replica.epochs(n)` begins where the run is" if is_needed else ""
 
     def next_key(self, given: int | None, least: int = 0) -> PassKey:
-        """The series and number of a pass that begins now: in the ``given`` epoch, or else in that of the loop over
-        `epochs`. Outside of epochs, its number is at ``least`` this one."""
+        """Number a pass that begins now, and return its key.
+
+        Args:
+            given: The epoch that the script has named for it. None: that of the loop over `epochs`, if any.
+            least: The lowest number that the pass may get outside of epochs.
+        """
         index = self.epoch if given is None else given
         if index is None:
             if least or self.resumed is not None or not (self._is_main and self._host.is_joined):
@@ -151,7 +178,10 @@ class PassNumbering:
         return PassKey(self._in_epoch - 1, index)
 
     def detect_own_checkpoint(self) -> bool:
-        """Whether the main worker's script has loaded more than when the run began. Only the first call can say so."""
+        """Return whether the main worker's script has loaded more than its first process had when the run began.
+
+        Only the first call can find that. In the first process, it tells the run what was loaded.
+        """
         loaded, self._loaded = self._loaded, None
         if loaded is None:
             return False

@@ -1,4 +1,8 @@
-"""The order of a pass over the data. All workers list it from the same random states, and compare a digest."""
+"""Lists the order of a pass over the data from given random states, so that all workers get the same one.
+
+`GeneratorStates` swaps those states into the generators from which a sampler or a stream draws, and turns them into
+texts that a run can keep. An `Order` lists the minibatches with them, and has a digest that the workers compare.
+"""
 
 import hashlib
 import operator
@@ -22,7 +26,7 @@ WINDOW = 1024
 
 
 class Order:
-    """The minibatches of one pass, each a list of indices. They are listed when they are first needed."""
+    """The minibatches of one pass, each a list of indices, with access by number. They are listed on demand."""
 
     def __init__(
         self,
@@ -31,8 +35,14 @@ class Order:
         owners: list[Any],
         is_accumulated: bool = False,
     ) -> None:
-        """``batches()`` lists the pass from its beginning, with random numbers from ``states()``. It may change the
-        ``owners``. ``is_accumulated``: each item is a list of the minibatches of one step."""
+        """Nothing is listed yet.
+
+        Args:
+            batches: Lists the pass from its beginning.
+            states: Returns the random states with which such a listing begins.
+            owners: The loader and its samplers, which a listing may change.
+            is_accumulated: Whether each item is a list of the micro-batches of one step.
+        """
         self.batches, self.states, self.owners, self.is_accumulated = batches, states, owners, is_accumulated
         self.length: int | None = None
         """Minibatches in the pass; None until its end was listed."""
@@ -114,8 +124,10 @@ class Order:
 
 
 class SamplerState:
-    """The present attributes of a loader and its samplers, with the contents of lists and arrays, which some shuffle in
-    place. The data set is not copied."""
+    """A copy of the attributes of a loader and its samplers, so that listing an order can be undone.
+
+    It includes the contents of lists and arrays, which some samplers shuffle in place. The data set is not copied.
+    """
 
     def __init__(self, owners: list[Any]) -> None:
         data = getattr(owners[0], "dataset", None) if owners else None

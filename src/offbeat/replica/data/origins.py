@@ -10,7 +10,7 @@ copies: when the pass begins, and when it ends.
 
 In a run with ``--seed``, and in those of earlier releases, each pass is listed from the run's seed instead.
 
-A script that skips the beginning of a pass continues an earlier run, and takes its origin from `past_origins`.
+A script that skips the beginning of a pass continues an earlier run, and takes its origin from `PastOrigins`.
 """
 
 import zlib
@@ -29,15 +29,19 @@ from .past_origins import PastOrigins, Recalled
 
 
 class Origin(NamedTuple):
-    """What a worker needs, besides the sampler, to list a pass."""
+    """The random states from which a pass is listed. Given these and the sampler, every worker gets the same order."""
 
     states: dict[str, str]  # by the name of a generator. Others start from the run's seed.
     draws_seed: bool = False  # whether a loader first draws the seed of its processes
 
 
 class RunOrigins:
-    """One worker's dealings with the origins of its run. ``ask`` returns the host's answer, and ``warn`` is
-    `HostClient.warn_host`."""
+    """Agrees with the host on the origin of each pass, and keeps the script's own generators in step with it.
+
+    Args:
+        ask: Sends a request to the host, and returns the answer.
+        warn: `HostClient.warn_host`.
+    """
 
     def __init__(
         self,
@@ -72,8 +76,10 @@ class RunOrigins:
         return Origin(*self._ranks.broadcast((states, draws_seed)))
 
     def agree(self, key: PassKey, offer: Origin, needs_earlier: bool = False, replaces: bool = False) -> Origin | None:
-        """The run's origin of a pass, which becomes the ``offer`` if it has none. None: the run's seed decides. The flags
-        are those of `AskOrigin`."""
+        """The run's origin of a pass, which becomes the ``offer`` if it has none.
+
+        None: the run's seed decides. The flags are those of `AskOrigin`.
+        """
         if self._worker.terms.seed:
             return None
         text = self._loaded.pop(key, "") or packed(offer)
@@ -126,8 +132,10 @@ class RunOrigins:
     def follow(
         self, sources: Mapping[str, RandomSource], before: dict[str, str], after: Mapping[str, str], is_own: bool
     ) -> None:
-        """Advance the script's generators as a listing has advanced its copies, from ``before`` to ``after``. Then update
-        ``before``. ``is_own``: the pass has this worker's origin."""
+        """Advance the script's generators as a listing has advanced its copies, from ``before`` to ``after``.
+
+        Then update ``before``. ``is_own``: the pass has this worker's origin.
+        """
         self.tell_of_late(missing := after.keys() - before.keys())
         for name, state in after.items():
             if name in missing or name not in sources or state == before[name]:

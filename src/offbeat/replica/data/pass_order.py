@@ -14,16 +14,17 @@ from .sources import AccumulatedSource, DataSource, StreamSource
 
 
 class PassOrder:
-    """The order of the pass ``key`` over a ``source``. ``set_epoch`` is that of `PassPlan`.
+    """Finds the order of the pass ``key`` over a ``source`` that all workers of the run agree on.
 
-    It begins as a trial: a listing from the run's seed. That shows from which generators the sampler draws, and whether
-    all workers have the same sampler. If it draws from none, the trial is the order.
+    It begins with a trial: a listing from the run's seed. That shows from which generators the sampler draws, and
+    whether all workers have the same sampler. If it draws from none, the trial is the order. Otherwise `agree` lists
+    the pass again from the run's origin. ``set_epoch`` is `PassPlan.set_epoch`.
     """
 
     def __init__(self, origins: RunOrigins, source: DataSource, key: PassKey, set_epoch: Callable[[int], None]) -> None:
         self.key = key
         self.origin: Origin | None = None
-        """None while the order is the trial."""
+        """The random states from which the order is listed; None while it is the trial."""
         self.is_own = False
         """Whether the `origin` is the one that this worker has offered."""
         self._origins = origins
@@ -33,11 +34,12 @@ class PassOrder:
         self.order = self._listing(key, None)
         self._drawn = self.order.begin()
         self.digest = source.digest(self.order)
-        """Of the trial, so that it stays the same if the run goes back, and comes to this pass with another origin."""
+        """The digest of the trial, which stays the same if the run goes back and gives this pass another origin."""
         self._needs_earlier = self._before.has_changed()
         self._followed: dict[str, str] | None = None  # the states up to which the script's generators have followed
 
     def _listing(self, key: PassKey, origin: Origin | None) -> Order:
+        """The order that the pass ``key`` has with this ``origin``, or with the run's seed if that is None."""
         source = self._source
 
         def minibatches() -> Iterator[list[Any]]:
@@ -48,7 +50,11 @@ class PassOrder:
         return Order(minibatches, states, source.owners, isinstance(source, AccumulatedSource))
 
     def agree(self, replaces: bool = False) -> bool:
-        """Take the run's origin, or give it one. Returns whether the order has changed."""
+        """Take the run's origin of the pass, or give it this worker's. Returns whether the order has changed.
+
+        Args:
+            replaces: Whether the script begins the pass anew: see `AskOrigin.replaces`.
+        """
         if not self._drawn:
             return False
         offer = self.origin or self._offer()
@@ -64,12 +70,13 @@ class PassOrder:
         return True
 
     def _offer(self) -> Origin:
+        """The origin that this worker proposes: the states of the generators that matter for its sampler."""
         sources = generators_of(self._source.owners)
         own = (name for name in sources if name not in GLOBAL or name in ("torch", *self._drawn))
         return self._origins.offer(sources, own, self._source.draws_seed)
 
     def begin(self) -> None:
-        """`agree` for the script's loop over this pass, and let its generators draw what they do when that begins."""
+        """`agree` on the order, and advance the script's generators as the start of a plain loop would."""
         if not self._drawn:
             return
         self._catch_up()
@@ -84,7 +91,11 @@ class PassOrder:
             self._follow(self.order.at_first)
 
     def end(self, done: int | None) -> None:
-        """Let them draw the rest. The loop has had ``done`` minibatches; None: all. Nothing is sent."""
+        """Advance the script's generators as the rest of a plain loop would. Nothing is sent to the host.
+
+        Args:
+            done: How many minibatches that loop has had; None: all.
+        """
         if self.origin is not None:
             if self._followed is not None and done != 0:
                 self._follow(self.order.drawn_by(done))
@@ -95,7 +106,7 @@ class PassOrder:
 
     @property
     def is_new(self) -> bool:
-        """Whether this worker's generators have just decided the order, so that an earlier process may have had another."""
+        """Whether this worker's generators have just decided the order, so an earlier process may have had another."""
         return self.is_own and self._origins.recalled != self.key and not self._is_fixed()
 
     def _is_fixed(self) -> bool:
@@ -106,6 +117,7 @@ class PassOrder:
             return self._source.digest(other) == self.digest
 
     def _follow(self, states: dict[str, str]) -> None:
+        """Advance the script's generators to these ``states`` of the listing's copies."""
         assert self._followed is not None
         self._origins.follow(self.order.generators.sources, self._followed, states, self.is_own)
 
@@ -128,7 +140,10 @@ class PassOrder:
 
 
 class StreamOrder:
-    """The random numbers of the pass ``key`` over a stream. It cannot be read for a trial, so it always has an origin."""
+    """Reads the pass ``key`` over a stream with the random numbers that all workers of the run agree on.
+
+    A stream cannot be read for a trial, so the worker always offers an origin.
+    """
 
     def __init__(
         self, origins: RunOrigins, source: StreamSource, key: PassKey, set_epoch: Callable[[int], None]
@@ -155,7 +170,7 @@ class StreamOrder:
             yield item
 
     def follow(self) -> None:
-        """Let the script's generators draw what the stream has drawn. Nothing is sent."""
+        """Advance the script's generators by what the stream has drawn. Nothing is sent to the host."""
         if self._states is None:
             return
         if self._origin is not None:

@@ -1,6 +1,7 @@
-"""The progress of the run and of this worker over epochs and passes.
+"""`Passes`: what a replica knows about its loops over the data, and about its progress through the run.
 
-Passes are numbered in the order in which a script begins them, so that all workers name the same one by the same `PassKey`.
+A *pass* is one loop over `Replica.shard`. The *position* of a minibatch counts the training minibatches of all passes
+and all workers up to it, from 1 on.
 """
 
 import math
@@ -42,8 +43,7 @@ ACCUMULATES = (
 
 
 class PassPlan(NamedTuple):
-    """What a Trainer or `Replica.steps` knows about a pass, and a plain loop does not say.
-    Positions count the steps of all passes."""
+    """What a Trainer or `Replica.steps` knows about a pass in advance, and a plain loop does not say."""
 
     first: int | None = None
     """The position before the pass, if the passes before it have other lengths."""
@@ -66,7 +66,7 @@ class PassPlan(NamedTuple):
     is_training: bool = False
     """Whether the pass may have steps. `Shard` sets this field and the next."""
     may_share: bool = False
-    """Whether those have several micro-batches, which the workers could divide."""
+    """Whether its steps have several micro-batches, which the workers could divide among them."""
 
     def limit(self, first: int) -> int | None:
         """How many steps may follow the position ``first``; None: any number."""
@@ -74,7 +74,12 @@ class PassPlan(NamedTuple):
 
 
 class Passes:
-    """The passes of one replica. Only its methods change its fields."""
+    """The state that lasts from one pass of a replica to the next. Only its own methods change its fields.
+
+    `Shard` reports to it when a pass or a minibatch begins and ends. Schedulers, checkpoints and integrations read the
+    run's progress from it. It also holds the parts that all passes need, such as the `host` for requests and warnings,
+    the `numbering` of passes and epochs, and the `cursor`.
+    """
 
     def __init__(
         self,
@@ -88,7 +93,13 @@ class Passes:
         rendezvous: Rendezvous,
         loaded: LoadMarks,
     ) -> None:
-        """``alone``: the run has no host, and ends with this process. ``loaded`` is from before the replica was made."""
+        """Most arguments are the parts of the replica that passes need.
+
+        Args:
+            alone: Whether the run has no host, and ends with this process.
+            max_steps: The step of the run at which the script ends the training, if it has set one.
+            loaded: Signs of what the script had loaded into its model and optimizer before the replica was made.
+        """
         self.worker = worker
         self.ranks = ranks
         self.guard = guard
@@ -97,7 +108,10 @@ class Passes:
         self.skips = skips
         self.may_differ = rendezvous.may_differ
         self.shares_settings = not (alone or rendezvous.is_rank)
-        """Whether learning rates and other settings pass between workers. The ranks of a script for DDP set the same."""
+        """Whether learning rates and other settings pass between workers.
+
+        The ranks of a script for DDP set the same.
+        """
         self.is_main = worker.terms.worker == 0
         self.host = host = HostClient(worker, guard, alone, rendezvous.may_differ)
         self.notes = RunNotes(host.request, self.is_main)
@@ -112,7 +126,7 @@ class Passes:
         )
         self.clones: Clones = weakref.WeakKeyDictionary()
         self.own_classes = KnownClasses()
-        """Those that a job may carry to this worker."""
+        """The classes of the objects that a job's micro-batches may carry to this worker."""
         self.leased: dict[object, int] = {}
         """Passes over leased data that have not ended, with their numbers; the innermost last."""
         self.running = 0
@@ -126,13 +140,13 @@ class Passes:
         self.minibatches = 0
         """Number of minibatches that this worker has begun."""
         self.weight = 1.0
-        """How much a step with the last minibatch counts, at most 1: see `resized_pass`."""
+        """How much a step with the last minibatch counts, at most 1: see `sized_pass`."""
         self.number = 0
         """The number of the last pass that the script has begun: its epoch, if it has one."""
         self.share: Share | None = None
-        """Of the last pass that has ended."""
+        """What this worker has had of the last pass that has ended."""
         self.barriers = 0
-        """How many the script has come to since."""
+        """Number of barriers that the script has come to since that pass."""
         self.has_sums = False
         """Whether the script has called `Replica.reduce`."""
         self.knows_step = False
@@ -144,7 +158,7 @@ class Passes:
         self.before_minibatch: list[Callable[[int, int], None]] = []
         """Called before each minibatch, with the passes and the minibatches that precede it in the run."""
         self.totals: StepTotals | None = None
-        """Those of the last pass for training that has begun, or of a checkpoint."""
+        """What the script has recorded in the last pass for training that has begun, or what a checkpoint has."""
         self.lapse = ""
         """Why shared steps can no longer give the result of the script alone, to follow "since"; empty if they can."""
         self._keeps_last = False  # see `expect_intervals`
@@ -175,6 +189,7 @@ class Passes:
 
     @property
     def takes_whole_steps(self) -> bool:
+        """Whether this worker takes steps of its own, which the host adds to the model as in local SGD."""
         return self.worker.adds_to_model and not self.is_leading
 
     @property
@@ -200,8 +215,14 @@ class Passes:
         self.has_fixed_data = has_fixed_data
 
     def note_beginning(self, key: PassKey, first: int, length: int | None, skip: int, is_whole_run: bool) -> None:
-        """Record that a pass for training begins, with ``length`` minibatches after the position ``first``, of which it
-        will ``skip`` some. ``is_whole_run``: outside of epochs, no other pass is expected."""
+        """Record that a pass for training begins.
+
+        Args:
+            first: The position before the pass.
+            length: Its number of minibatches, if that is known.
+            skip: How many of its first minibatches are left out.
+            is_whole_run: Outside of epochs, whether no other pass is expected.
+        """
         if self.share is None and not self.minibatches and self.numbering.resumed is None:
             epoch = 0
             if key.is_in_epoch:
@@ -245,17 +266,20 @@ class Passes:
             self.weight = weight
 
     def note_item(self, has_other_number: bool) -> None:
+        """Set `has_other_number` for the item that the script gets next."""
         self.has_other_number = has_other_number
 
     def note_step_read(self) -> None:
+        """Record that the script has got the number of a step from the run, and may compute its schedule from it."""
         self.knows_step = True
 
     def expect_plain_epochs(self) -> None:
+        """Record that an integration numbers the passes and steps, so that the script has no loop over `epochs`."""
         self.numbering.has_plain_epochs = self.knows_step = True
         self.attendance.expect_epochs()
 
     def count_barrier(self) -> int:
-        """The number of a barrier that the script has come to, since its last pass."""
+        """Count a barrier that the script has come to, and return its number among those since the last pass."""
         self.barriers += 1
         return self.barriers
 
@@ -263,11 +287,11 @@ class Passes:
         self.has_sums = True
 
     def note_lapse(self, cause: str) -> None:
-        """Set the `lapse`, unless there is one."""
+        """Record why shared steps can no longer give the result of the script alone. The first ``cause`` stays."""
         self.lapse = self.lapse or cause
 
     def keep_totals(self, keep: Callable[[str, Callable[[], Any]], Any]) -> None:
-        """Let checkpoints have the `totals`, and continue those of the last one. ``keep`` is `keep_counters`."""
+        """Make checkpoints include the `totals`, and take those of the last one. ``keep`` is `keep_counters`."""
         saved = keep("totals", lambda: {} if self.totals is None else self.totals.state_dict())
         self.totals = StepTotals.from_state_dict(saved) if saved else None
 
@@ -285,7 +309,10 @@ class Passes:
             self.host.request(KeepLast(opening))
 
     def note_missed_pass(self, key: PassKey) -> None:
-        """Record that a pass was over when the script came to it. Raises `RunRefused` if the script has meant a later one."""
+        """Record that a pass was over when the script came to it.
+
+        Raises `RunRefused` if the script has meant a later one.
+        """
         is_first = key.is_counted and not self.minibatches and torch.is_grad_enabled()
         if is_first and self.cursor.max_steps is None and self.numbering.detect_own_checkpoint():
             self.host.refuse(UNNAMED_EPOCH)
@@ -300,7 +327,12 @@ class Passes:
         return self.cursor.reached if plan.first is None else plan.first
 
     def count(self, lease: Lease, position: int, committed: int | None = None) -> None:
-        """Count a minibatch that this worker begins at ``position``. ``committed`` is the position of the run's model."""
+        """Count a minibatch that this worker begins, and call the `before_minibatch` hooks.
+
+        Args:
+            position: The position at which the minibatch counts.
+            committed: The position that the run's model has reached, if that is known.
+        """
         if not lease.key.has_positions:
             return
         for prepare in self.before_minibatch:

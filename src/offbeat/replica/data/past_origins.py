@@ -1,7 +1,7 @@
 """The `origins` of this user's recent passes, kept on disk for a script that resumes with ``shard(skip=)``.
 
-Such a script tells a new run only an epoch and a count. The order of that epoch cannot be derived from its seed, because
-dropout and evaluations may have drawn from the same generator, and many scripts set no seed.
+Such a script tells a new run only an epoch and a count. The order of that epoch cannot be derived from its seed,
+because dropout and evaluations may have drawn from the same generator, and many scripts set no seed.
 """
 
 import hashlib
@@ -15,8 +15,9 @@ from typing import NamedTuple
 from ..._base.files import replace_text, state_folder
 
 FOLDER = "OFFBEAT_ORDERS"
+"""The environment variable that names another folder for the files of `PastOrigins`."""
 MOST = 2000
-"""How many files are kept. Each has 3 to 10 kB."""
+"""How many such files are kept. Each has 3 to 10 kB."""
 SLACK = 200
 """How many more a process writes before it deletes the oldest."""
 DRAWN = 1 << 32
@@ -24,17 +25,21 @@ DRAWN = 1 << 32
 
 
 class Recalled(NamedTuple):
-    """The origin of an earlier run's pass."""
+    """The origin that an earlier run has had for a pass, as `PastOrigins` has found it."""
 
     text: str
     is_certain: bool  # False: several runs match, or the script has set another seed since
 
 
 class PastOrigins:
-    """One process's access to these files. It never raises: a file that cannot be written or read is missing.
+    """Keeps the origins of this user's recent passes on disk, for a script that resumes with ``shard(skip=)``.
 
-    A file's name has four hashes: of the pass, the seeds, the script and the origin. An earlier run matches if it has had
-    the same pass, and the same seeds or the same script.
+    Such a script tells a new run only an epoch and a count. The order of that epoch cannot be derived from its seed,
+    because dropout and evaluations may have drawn from the same generator, and many scripts set no seed.
+
+    A file's name has four hashes: of the pass, the seeds, the script and the origin. An earlier run matches if it has
+    had the same pass, and the same seeds or the same script. No method raises: a file that cannot be written or read
+    counts as missing.
     """
 
     def __init__(self) -> None:

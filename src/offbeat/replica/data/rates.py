@@ -31,38 +31,45 @@ MAX_MERGED = 8
 
 
 class RunRates:
-    """Keeps the rates of one worker's parameter groups equal to those of the run."""
+    """Keeps the learning rates of one worker's parameter groups equal to those of the run.
+
+    ``groups`` returns the present parameter groups of the script's optimizer.
+    """
 
     def __init__(self, groups: Callable[[], list[Group]], passes: Passes) -> None:
         self.groups, self.passes = groups, passes
         self.is_by_step = False
-        """Whether the script changes its rates only by the run's counters, and never by a metric of its own worker. It
-        then repeats another worker's change by its next step or never, and a later one is a further change."""
+        """Whether the script changes its learning rates only by the run's counters, and never by a metric of its own
+        worker.
+
+        It then repeats another worker's change by its next step or never, and a later one is a further change.
+        """
         self._scheduled = set[int]()  # the groups of the schedulers that were given, each by its `_key`
         self._own_count = OwnCount()
         self._is_told = False  # see `note_told`
-        self._seen = self._read()  # the rates as they were left in the groups
+        self._seen = self._read()  # the learning rates as they were left in the groups
         self._factors: Numbers = (1.0,) * len(self._seen)  # see `SharedRates.factors`
-        self._units: dict[int, float] = {}  # by group: its last rate for the factor 1, which a rate of 0 does not show
+        self._units: dict[int, float] = {}  # by group: its last lr at the factor 1, which an lr of 0 does not show
         self._current: SharedRates | None = None  # the last change that the groups have had
         self._owed: deque[Numbers] = deque(maxlen=MAX_OWED)  # factors taken over, and not repeated by the script
-        self._is_changed = False  # whether the script has changed the rates since the last step
+        self._is_changed = False  # whether the script has changed the learning rates since the last step
         self._has_begun = self._is_loaded = False
         self._stepped_in: int | None = None  # the number of the pass of the last step
         self._sent_in: int | None = None  # that of the last change that was sent at once
         self._minibatch_in = 0  # that of the present minibatch, which is later if the script lags behind the run
 
     def add_scheduler(self, groups: Sequence[Group]) -> None:
-        """Record that a scheduler that counts sets the rates of ``groups``, inside of `scheduling`."""
+        """Record that a scheduler that counts sets the learning rates of ``groups``, inside of `scheduling`."""
         self._scheduled.update(map(_key, groups))
-        self._seen = self._read()  # making a scheduler sets its first rates
+        self._seen = self._read()  # making a scheduler sets its first learning rates
 
     def note_told(self) -> None:
         """Record that the script tells a scheduler where it is, in the argument of a step."""
         self._is_told = True
 
     def note_loaded(self) -> None:
-        """Record that the script has loaded a scheduler from a checkpoint, whose rates have the changes so far."""
+        """Record that the script has loaded a scheduler from a checkpoint, whose learning rates have the changes so
+        far."""
         self._is_loaded = True
 
     @contextlib.contextmanager
@@ -75,7 +82,10 @@ class RunRates:
             self._seen = self._read()
 
     def before_minibatch(self, number: int) -> None:
-        """Prepare for a minibatch of the pass ``number``. A worker that joins late begins with the run's rates."""
+        """Prepare for a minibatch of the pass ``number``.
+
+        A worker that joins late begins with the run's learning rates.
+        """
         self._minibatch_in = number
         if not self._has_begun:
             self._begin()
@@ -116,7 +126,7 @@ class RunRates:
                 self._owed.append(factors)
 
     def _watch_count(self, is_set: bool) -> None:
-        """Refuse rates that follow the script's own count. ``is_set``: it has set one since its last step."""
+        """Refuse learning rates that follow the script's own count. ``is_set``: it has set one since its last step."""
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
         is_in_order = self.passes.cursor.position > self.passes.cursor.stepped
         if self.passes.has_other_number or not (is_set and is_in_order and self._seen and self.passes.running):
@@ -125,10 +135,10 @@ class RunRates:
             self.passes.host.refuse_partial("rate", OWN_COUNT)
 
     def _begin(self) -> None:
-        """Begin with the rates of the run, if it has any."""
+        """Begin with the learning rates of the run, if it has any."""
         self._has_begun, run = True, self.passes.worker.shared_rates
         self._notice()
-        # a change so far is a checkpoint that was loaded, or a rate that this worker is to have for itself
+        # a change so far is a checkpoint that was loaded, or a learning rate that this worker is to have for itself
         self._is_changed, self._factors = False, (1.0,) * len(self._seen)
         if run is not None and not self.of_unknown_schedulers():
             if self._is_loaded and len(run.factors) == len(self._seen):
@@ -171,7 +181,7 @@ class RunRates:
         return False
 
     def _offer(self, position: int) -> None:
-        """Make the present rates those of the run, unless it has newer ones."""
+        """Make the present learning rates those of the run, unless it has newer ones."""
         passes, worker = self.passes, self.passes.worker
         serial = 1 if worker.shared_rates is None else worker.shared_rates.serial + 1
         self._current = SharedRates(passes.number, position, serial, worker.terms.worker, self._seen, self._factors)
@@ -182,7 +192,7 @@ class RunRates:
             passes.host.request(ShareRates(self._current))
 
     def _take(self, run: SharedRates) -> None:
-        """Put the rates of the run into the groups."""
+        """Put the learning rates of the run into the groups."""
         self._current = run
         if not len(run.lrs) == len(run.factors) == len(self._seen) > 0:
             return
@@ -200,12 +210,12 @@ class RunRates:
         return [k for k, group in groups if "initial_lr" in group and _key(group) not in self._scheduled]
 
     def _read(self) -> Numbers:
-        """The rate of each group; none at all unless each is a valid number."""
+        """The learning rate of each group; none at all unless each is a valid number."""
         lrs = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
         return lrs if len(lrs) <= MAX_GROUPS and all(0 <= lr <= MAX_LR for lr in lrs) else ()
 
     def write(self, lrs: Sequence[float]) -> None:
-        """Give the groups these rates, which is no change by the script."""
+        """Give the groups these learning rates, which is no change by the script."""
         for group, lr in zip(self.groups(), lrs, strict=True):
             if hasattr(group["lr"], "fill_"):  # a compiled step refers to this tensor
                 group["lr"].fill_(lr)

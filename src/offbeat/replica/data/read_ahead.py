@@ -4,7 +4,10 @@ from collections.abc import Iterator
 
 
 class ReadAhead[T]:
-    """Yields the ``items``. It reads one early only for `peek`, and keeps an error of that until its turn."""
+    """An iterator whose next item can be seen before it is taken.
+
+    It reads an item early only for `peek`, and keeps any error of that until the item's turn.
+    """
 
     def __init__(self, items: Iterator[T]) -> None:
         self._items = items
@@ -21,7 +24,7 @@ class ReadAhead[T]:
         return self._next.pop() if self._next else next(self._items)
 
     def peek(self) -> list[T]:
-        """A list of the next item; empty if none follows."""
+        """A list with just the next item; empty if none follows, or if reading it has failed."""
         if not self._next and self._error is None:
             try:
                 self._next.append(next(self._items))

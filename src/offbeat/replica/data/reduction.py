@@ -1,7 +1,8 @@
-"""Where a worker waits for others after a pass: the sums of `Replica.reduce`, and barriers.
+"""The two places at which a worker waits for others after a pass: the sums of `Replica.reduce`, and barriers.
 
-A sum that a script adds up in a variable has each micro-batch as often as it was computed. An audit computes some twice,
-and nothing can take those out of the variable, so the run is refused. `StepTotals` have each one once.
+A sum that a script adds up in a variable has each micro-batch as often as it was computed. An audit of shared steps
+computes some twice, and nothing can take those out of the variable, so the run is refused. Numbers that the script
+records go into `StepTotals`, which have each micro-batch once.
 """
 
 import math
@@ -147,7 +148,10 @@ def _combined(
 
 
 def _is_exact(passes: Passes, share: Share, whole: Whole, wait: float | None) -> bool:
-    """Whether a sum has each minibatch once. If not, the run is incomplete, unless the script has limited its ``wait``."""
+    """Whether a sum has each minibatch once.
+
+    If not, the run is incomplete, unless the script has limited its ``wait``.
+    """
     once = round(whole.minibatches - whole.audited, 3)
     is_exact = not whole.is_repeated and (once >= share.whole if share.whole else not whole.absent)
     if not is_exact and wait is None and not is_meant("sum"):

@@ -1,11 +1,11 @@
 """A pass of a worker whose steps have another number of examples than the run's minibatches.
 
-Machines that join by an invitation may have their own ``batch_size``. All of them list a pass in minibatches of one size,
-that of the first worker to ask, and lease those. A worker with another size splits the leased examples into steps of its
-own. A lease counts as used with the step that has its last example, so a crash loses none.
+Machines that join by an invitation may have their own ``batch_size``. All of them list a pass in minibatches of one
+size, that of the first worker to ask, and lease those. A worker with another size splits the leased examples into steps
+of its own. A lease counts as used with the step that has its last example, so a crash loses none.
 
-A smaller step than worker 0's has a `Passes.weight` below 1, so that an example counts the same on each machine. A larger
-step keeps the weight 1, because a higher learning rate than the script's might diverge.
+A smaller step than worker 0's has a `Passes.weight` below 1, so that an example counts the same on each machine. A
+larger step keeps the weight 1, because a higher learning rate than the script's might diverge.
 """
 
 import math
@@ -24,7 +24,13 @@ from .sources import Batching, DataSource
 
 
 def sized_pass(passes: Passes, source: DataSource, key: PassKey, plan: PassPlan, share: Share) -> LeasedPass:
-    """The pass over ``source`` in a run with an invitation. This decides the size of the run's minibatches."""
+    """Make the pass over ``source`` for a run with an invitation, whose machines may have their own ``batch_size``.
+
+    All of them list a pass in minibatches of one size, that of the first worker to ask, and lease those.
+
+    A smaller step than worker 0's has a `Passes.weight` below 1, so that an example counts the same on each machine. A
+    larger step keeps the weight 1, because a higher learning rate than the script's might diverge.
+    """
     if (batching := source.batching) is None:
         return LeasedPass(IndexedPass(passes, source, key, plan), share)
     own = batching.size
@@ -43,7 +49,12 @@ def sized_pass(passes: Passes, source: DataSource, key: PassKey, plan: PassPlan,
 
 
 class ResizedPass(LeasedPass):
-    """Leases minibatches of ``size`` examples, and yields those of ``source``. Positions count the worker's own steps."""
+    """The pass of a worker whose steps have another number of examples than the run's minibatches.
+
+    It leases minibatches of ``size`` examples, and regroups their examples into the steps of its own ``source``. A
+    lease counts as used with the step that has its last example, so a crash loses none. Positions count the worker's
+    own steps.
+    """
 
     def __init__(
         self, indexed: IndexedPass, share: Share, weight: float, source: DataSource, batching: Batching, size: int
@@ -68,6 +79,7 @@ class ResizedPass(LeasedPass):
         return self.own.load(self)
 
     def _next(self) -> list[Any] | None:
+        """Lease until there are examples for one of this worker's steps. Returns their indices; None at the end."""
         count = self.batching.size
         examples = self._examples
         while True:
@@ -89,7 +101,7 @@ class ResizedPass(LeasedPass):
         return indices
 
     def _place_of(self, lease: Lease, rest: int = 0) -> Lease:
-        """``rest``: how many of its examples follow the step."""
+        """The index of this worker's step that ends ``rest`` examples before the end of a leased minibatch."""
         examples = min((lease.minibatch + 1) * self.size, self.batching.examples) - rest
         return lease._replace(minibatch=math.ceil(examples / self.batching.size) - 1)
 

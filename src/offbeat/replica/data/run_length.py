@@ -1,7 +1,7 @@
 """`RunLength`: the main worker's script says for how many steps and epochs the run trains, whichever is ready first.
 
-Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also train in
-phases, so only the first limit that it sets is compared.
+Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also
+train in phases, so only the first limit that it sets is compared.
 """
 
 from ...runtime.protocol.accounts.note_table import EPOCH_RANGE, MAX_STEPS
@@ -18,8 +18,11 @@ ENDLESS = (
 
 
 class RunLength:
-    """``await_start`` returns when the main worker has begun. ``warn`` is `HostClient.warn_host`, ``refuse`` is
-    `HostClient.refuse_partial`, and ``refuse_difference`` is `HostClient.refuse_difference`."""
+    """Makes the main worker's script decide for how many steps and epochs the run trains, whichever is ready first.
+
+    Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also
+    train in phases, so only the first limit that it sets is compared.
+    """
 
     def __init__(self, host: HostClient, notes: RunNotes, is_main: bool) -> None:
         self._host = host
@@ -30,8 +33,12 @@ class RunLength:
         self._empty = 0  # see `MAX_EMPTY`
 
     def stop(self, own: int | None, may_grow: bool = False) -> int | None:
-        """The step at which this worker ends, if its script has this limit of its ``own``. It ``may_grow`` unless the
-        script has made a schedule for it."""
+        """The step at which this worker ends its training; None: it has no limit.
+
+        Args:
+            own: The limit that its script has set.
+            may_grow: Whether the worker may train beyond that, because the script has made no schedule for it.
+        """
         if not self._stops:
             self._stops[own] = self._first_stop(own, may_grow)
         return self._stops.get(own, own)
@@ -68,14 +75,20 @@ class RunLength:
         return range(own.start, stop)
 
     def _report(self, what: str, own: int | None, main: int, stop: int, has_schedule: bool) -> None:
-        """A schedule that the script has made keeps its length, so the worker would step at other rates."""
+        """Warn of another limit than the main worker's. If the script has made a schedule for its own, refuse that.
+
+        Such a schedule keeps its length, so the worker would step at other learning rates than the others.
+        """
         text = f"its {what} is {own}, and that of worker 0 is {main}"
         if has_schedule:
             self._host.refuse_difference("length", text)
         self._host.warn_host(what, f"{text}, which counts: it ends after {stop}")
 
     def note_pass_after_end(self) -> None:
-        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take. A lone one is warned."""
+        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take.
+
+        A lone one is warned.
+        """
         self._empty += 1
         if self._empty <= MAX_EMPTY:
             return

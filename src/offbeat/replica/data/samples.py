@@ -1,4 +1,7 @@
-"""Reads a sample of a data set, which the run compares among its workers: see `offbeat.runtime.protocol.accounts.samples`."""
+"""Reads a few examples of a data set, and reduces them to a `Sample` that the host compares among the workers.
+
+`offbeat.runtime.protocol.accounts.samples` describes that comparison.
+"""
 
 import math
 import sys
@@ -70,8 +73,11 @@ def sample_of(
 
 
 class _SampleReader:
-    """The ``collate_fn`` of a sample, which begins with two readings of a number of ``singles`` of the ``data``. After the
-    first of these, it seeds the random generators before each example, so that random masks are the same on all machines."""
+    """The ``collate_fn`` with which a sample is read. It reduces each example to an `ExampleReading`.
+
+    A sample begins with two readings of a number of ``singles`` of the ``data``. After the first of these, the random
+    generators are seeded before each example, so that random masks are the same on all machines.
+    """
 
     def __init__(self, data: Any, singles: int) -> None:
         self._data = data
@@ -98,9 +104,11 @@ def _spread(length: int) -> list[int]:
 def _digests(
     unseeded: list[Digests], seeded: list[Digests], later: Iterator[Digests] | None, now: Callable[[], float]
 ) -> list[Column]:
-    """Those of the `SINGLES`, and of as many more examples as there is time for. There are none unless two readings agree.
+    """Those of the `SINGLES`, and of as many more examples as there is time for. There are none unless two readings
+    agree.
 
-    The ``later`` readings are a third one of the singles, and then two of each further example. None: they would be slow.
+    The ``later`` readings are a third one of the singles, and then two of each further example. None: they would be
+    slow.
     """
     if seeded != (unseeded if later is None else list(islice(later, len(seeded)))):
         return []

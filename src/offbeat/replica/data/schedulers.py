@@ -1,4 +1,4 @@
-"""Learning-rate schedulers that follow the progress of the run instead of this worker's own steps.
+"""Learning rate schedulers that follow the progress of the run instead of this worker's own steps.
 
 A script sizes its scheduler for all minibatches, as in ``OneCycleLR(optimizer, total_steps=epochs * len(loader))``. One
 of N workers takes about one N-th of them, so counting its own steps would end the schedule far too early. A restarted
@@ -26,8 +26,10 @@ from .passes import Passes
 from .rates import Group, RunRates
 
 LOW, RISEN, BEYOND = 0.01, 0.05, 1.1
-"""A schedule has ended at `LOW` times its peak. It is past its end if it has `RISEN` again or stays at 0, at a step that is
-`BEYOND` times as late."""
+"""A schedule has ended at `LOW` times its peak.
+
+It is past its end if it has `RISEN` again or stays at 0, at a step that is `BEYOND` times as late.
+"""
 PAST_END = (
     "its {} is past the end of its schedule, at step {} of the run. A counter of the script counts only this worker's "
     "steps: use replica.global_step instead, and end the run with Replica(..., max_steps=)"
@@ -95,7 +97,11 @@ def _outermost(schedulers: list[Any]) -> list[Any]:
 
 
 class Schedulers:
-    """The schedulers of one replica. It ``adopts`` some unless a library's loop steps them."""
+    """Makes the learning rate schedulers of one replica follow the steps of the run.
+
+    With ``adopts``, it also looks for schedulers that the script has not passed on. That is off where a library's
+    training loop steps them.
+    """
 
     def __init__(self, passes: Passes, lrs: RunRates, adopts: bool) -> None:
         self.adopts = adopts
@@ -252,19 +258,24 @@ class Schedulers:
 
 
 class StepsDue:
-    """How many steps the scheduler of a plain script, without other workers, would have taken by now.
+    """Works out how many steps a scheduler would have taken by now, if its script ran without other workers.
 
-    - Called within a pass: one for each optimizer step up to the current minibatch.
-    - Called after a pass: one for each call, because each worker goes through all passes.
-    - In a script without passes: at each call as many as the run has workers.
+    That depends on where the script calls ``scheduler.step()``:
+
+    - Within a pass: one step is due for each optimizer step up to the current minibatch.
+    - After a pass: one is due for each call, because each worker goes through all passes.
+    - In a script without passes: each call stands for as many steps as the run has workers.
 
     Only the calls show which of these it is. The run keeps a note of it, by which a worker that joins later advances
     its scheduler before its first step.
     """
 
     def __init__(self, scheduler: Any, passes: Passes, name: str, is_late: bool = False) -> None:
-        """``name`` tells its notes from those of other schedulers. ``is_late``: the script has made it inside of its loop
-        over the epochs, so that its schedule begins with the next pass."""
+        """``name`` tells its notes from those of other schedulers.
+
+        ``is_late``: the script has made it inside of its loop over the epochs, so that its schedule begins with the
+        next pass.
+        """
         self.is_late = is_late
         self._origin = 0  # the position at which its schedule has begun
         self.scheduler = scheduler

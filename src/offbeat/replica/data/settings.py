@@ -1,8 +1,8 @@
-"""Makes the settings with which worker 0 begins those of the run: learning rates, other numbers of its optimizer, and the
-positions of its schedulers. They may come from a file or a checkpoint that only its machine has.
+"""Makes all workers begin with the settings of worker 0's optimizer, and with the positions of its schedulers.
 
-Worker 0 writes them into a note before its first minibatch. Each other process compares its own as soon as that note
-exists, which in a script with passes is before its first minibatch.
+Learning rates, momentum and the like may come from a file or a checkpoint that only the first machine has. Worker 0
+writes them into a note before its first minibatch. Each other process compares its own as soon as that note exists,
+which in a script with passes is before its first minibatch.
 """
 
 import math
@@ -16,7 +16,10 @@ from .rates import Group, RunRates
 from .schedulers import Schedulers
 
 SETTINGS = "weight_decay", "momentum", "betas", "eps", "dampening", "nesterov", "amsgrad", "alpha", "rho", "maximize"
-"""The entries of a group that are compared besides its rate. Others may differ by device, or be running values."""
+"""The entries of a group that are compared besides its learning rate.
+
+Others may differ by device, or be running values.
+"""
 LENGTHS = "T_max", "T_0", "total_steps", "total_iters", "step_size"
 """The attributes in which the schedulers of PyTorch have a number of steps."""
 CYCLED = "momentum", "betas"
@@ -24,7 +27,7 @@ CYCLED = "momentum", "betas"
 
 
 class RunSettings:
-    """Compares the settings of one replica's ``optimizer`` with those of the run."""
+    """Compares the settings of a replica's ``optimizer`` with the run's, and takes the run's or refuses the worker."""
 
     def __init__(self, optimizer: Any, passes: Passes, lrs: RunRates, schedulers: Schedulers) -> None:
         self.optimizer = optimizer
@@ -49,7 +52,10 @@ class RunSettings:
             advance(scheduler, steps * minibatches // ahead_at)
 
     def before_minibatch(self, number: int) -> None:
-        """Prepare for a minibatch of the pass ``number``. Raises ``ValueError`` if the run's settings cannot be taken."""
+        """Prepare for a minibatch of the pass ``number``.
+
+        Raises ``ValueError`` if the run's settings cannot be taken.
+        """
         is_first = self._number is None
         is_new = number != self._number
         self._number = number
@@ -160,7 +166,8 @@ class RunSettings:
         return taken
 
     def _share_lrs(self, number: int, is_first: bool) -> None:
-        """At the beginning of a pass, give the run the rates of an unregistered scheduler, or take them if it is behind."""
+        """At the beginning of a pass, give the run the learning rates of an unregistered scheduler, or take them if it
+        is behind."""
         if self._taken is None:
             self.passes.notes.write(UNREGISTERED_LRS, PassLRs(number, self._current_lrs()))
         elif noted := self.passes.notes.read(UNREGISTERED_LRS):

@@ -1,4 +1,10 @@
-"""Iterating over data that all workers share: `Replica.shard`."""
+"""`Shard`: the iterable that `Replica.shard` returns, which yields this worker's part of the data.
+
+Each loop over it is one pass. `Shard._pass` goes through a pass from its beginning to its end, and `Shard._open`
+chooses where its items come from: a `LeasedPass`, a `HelpedPass` or a `BystanderPass`.
+
+A script that draws its own minibatches has `require_same` check its data instead.
+"""
 
 import math
 from collections.abc import Generator, Iterable, Iterator, Mapping
@@ -35,7 +41,7 @@ class Shard[T]:
     """
 
     current_pass: IndexedPass | BystanderPass
-    """The pass from which the last item was requested."""
+    """The pass from which the script has last requested an item."""
 
     def __init__(
         self,
@@ -49,8 +55,14 @@ class Shard[T]:
         is_whole_run: bool = False,
         sharing: SharedSteps | None = None,
     ) -> None:
-        """``owner`` is the replica, and the rest as for `Replica.shard`. Only a Trainer has a ``plan``. Other scripts
-        can only say that a pass `PassPlan.is_whole_run`. With ``sharing``, the items are `MicroBatches`."""
+        """``data``, ``epoch``, ``accumulate`` and ``skip`` are the arguments of `Replica.shard`.
+
+        Args:
+            owner: The replica, which this object keeps alive.
+            plan: What a Trainer knows about its passes. Other scripts have none.
+            is_whole_run: Without a ``plan``, whether the script expects no other pass for training.
+            sharing: Runs shared steps. With it and ``accumulate``, the items are `MicroBatches`.
+        """
         if isinstance(data, Shard):
             raise ValueError("shard: this is sharded already: pass the loader itself")
         for name, value, least in (("epoch", epoch, 0), ("accumulate", accumulate, 1), ("skip", skip, 0)):
@@ -77,7 +89,10 @@ class Shard[T]:
         return iterator
 
     def _numbered(self) -> Generator[T]:
-        """A pass gets its number when it is first read, so an iterator that is never read uses up none."""
+        """Number a pass and yield its items, followed by a filler if it was empty and the script needs one.
+
+        A pass gets its number when it is first read, so an iterator that is never read uses up none.
+        """
         passes = self._passes
         skip = self._skip
         self._skip = 0
@@ -96,14 +111,17 @@ class Shard[T]:
                 yield from passes.fillers.hand_out(self._first_item())
 
     def _may_fill(self, key: PassKey) -> bool:
-        """Whether a pass belongs to a script's own training loop without epochs, beside other workers."""
+        """Whether a pass may get one of the `Fillers`: in a script's own loop without epochs, beside other workers."""
         passes = self._passes
         is_training = key.is_counted and not passes.running and torch.is_grad_enabled()
         is_repeated = self._is_watched and not self._plan.is_whole_run
         return is_training and is_repeated and passes.host.is_joined and passes.worker.terms.has_several
 
     def _first_item(self) -> list[Any]:
-        """The first item that a pass would have alone, or none if the data are empty. It does not count, so it is a copy."""
+        """A list with the first item that a pass would have alone; empty if the data are.
+
+        It is a copy, because it does not count as a minibatch of the run.
+        """
         minibatches = copy_of(list(islice(self._data, self._accumulate or 1)))
         if self._accumulate is None or not minibatches:
             return minibatches
@@ -111,12 +129,12 @@ class Shard[T]:
 
     @property
     def _steps(self) -> SharedSteps | None:
-        """What runs the steps, if the script expects `MicroBatches`."""
+        """The object that runs shared steps, if the script expects `MicroBatches`; else None."""
         is_enabled = self._sharing is not None and self._sharing.is_enabled
         return self._sharing if is_enabled and self._accumulate is not None else None
 
     def _as_whole_step(self, item: Any) -> Any:
-        """An ``item`` of a pass whose steps cannot be shared, as the script expects it."""
+        """Wrap an ``item`` in `MicroBatches` if the script expects those, although this worker computes all of it."""
         if self._steps is None:
             return item
         part = StepPart.first_of(whole_step(item))
@@ -132,7 +150,7 @@ class Shard[T]:
         return getattr(self._data, name)
 
     def _training_plan(self) -> PassPlan:
-        """The plan of a pass for training, within the steps that the script has set for the run."""
+        """The plan for a pass for training, limited to the steps at which the run starts and ends."""
         passes = self._passes
         plan = self._plan
         stop = passes.length.stop(passes.cursor.max_steps if self._is_watched else plan.stop)
@@ -146,7 +164,7 @@ class Shard[T]:
         return plan._replace(start=max(plan.start, passes.cursor.start), stop=stop)
 
     def _open(self, key: PassKey, plan: PassPlan, skip: int, share: Share) -> Generator[Any]:
-        """Set the `current_pass`, and return this worker's items of it."""
+        """Choose the kind of pass that suits the data and this worker, set `current_pass`, and return its items."""
         passes, source = self._passes, self._source
         if passes.worker.has_other_data and not plan.may_share:
             self.current_pass = BystanderPass(key, passes.first(plan), self._first_item)
@@ -164,13 +182,16 @@ class Shard[T]:
         return self._leases(leased, skip)
 
     def _leases(self, leased: LeasedPass, skip: int) -> Generator[Any]:
-        """The items of a pass that has no shared steps."""
+        """Yield the items of a pass whose steps are not shared. The worker leases each of them."""
         with leased.opened(skip), closing(leased.items()) as items:
             yield from map(self._as_whole_step, items)
 
     def _by_role(self, steps: SharedSteps, leased: LeasedPass, skip: int) -> Generator[MicroBatches[Any]]:
-        """The ``steps`` of a pass for training, in the loop of the worker's role. One that has joined a restarted host
-        before the main worker may learn only within the pass that it is to help."""
+        """Yield the steps of a pass for training, from the loop that belongs to the worker's role.
+
+        A worker takes its own steps unless it is to help. One that has joined a restarted host before the main worker
+        may learn only within the pass that it is a helper, and then changes loops.
+        """
         if isinstance(leased, ResizedPass):
             steps.rule_out("its steps have another size than the run's", f"Give a step {leased.size} examples again")
         steps.begin_pass(self._accumulate or 1)
@@ -186,14 +207,20 @@ class Shard[T]:
                         yield from steps.run(steps.job(helped))
 
     def _track_order(self, key: PassKey, resumes: bool) -> None:
-        """See `RunOrigins.track`. Runs on other data, or with another model, have another subject."""
+        """Remember the order of this pass for later runs, or take an earlier run's if the script ``resumes`` in it.
+
+        Runs on other data, or with a model of another size, do not match: see `RunOrigins.track`.
+        """
         source = self._source
         length, owners = (source.length, source.owners) if isinstance(source, DataSource) else (None, [])
         subject = source.name, length, sum(self._passes.model.flat.sizes)
         self._passes.origins.track(key, subject, generators_of(owners), resumes)
 
     def _pass(self, key: PassKey, skip: int) -> Generator[T]:
-        """This worker's items of one pass, of which the first ``skip`` are left out."""
+        """Go through one pass: prepare the model, yield this worker's items, and load the run's model at the end.
+
+        The first ``skip`` items are left out. If the script leaves its loop early, nothing after ``finally`` runs.
+        """
         passes = self._passes
         source = self._source
         state = self._state
@@ -263,7 +290,7 @@ class Shard[T]:
 
 
 def _source(data: Any, accumulate: int | None, most: int | None, passes: Passes) -> DataSource | StreamSource:
-    """How ``data`` can be shared. With ``accumulate``, ``most`` limits the minibatches of a pass."""
+    """Wrap ``data`` in a source that can share them. With ``accumulate``, ``most`` limits the batches of a pass."""
     is_loader = isinstance(data, DataLoader)
     sized = hasattr(type(data), "__len__") and hasattr(type(data), "__getitem__")
     stream = isinstance(data.dataset, IterableDataset) if is_loader else not sized

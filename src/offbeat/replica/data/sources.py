@@ -35,7 +35,7 @@ COPIED = "_offbeat_copied"
 
 
 class Batching(NamedTuple):
-    """How a source cuts its order into steps, if the same order can be cut into steps of any size."""
+    """Describes a source whose order of examples can be cut into steps of any size, for a `ResizedPass`."""
 
     size: int  # examples in a step
     examples: int  # in a pass
@@ -44,7 +44,7 @@ class Batching(NamedTuple):
 
 
 class DataSource(ABC):
-    """Data whose minibatches can be made from indices."""
+    """Data with indices, so that a worker can make any minibatch without reading those before it."""
 
     name: str
     """The type of the data, for messages."""
@@ -363,7 +363,7 @@ class AccumulatedSource(DataSource):
 
 
 class StreamSource:
-    """Any other iterable: see `leased_stream`."""
+    """Data without indices, such as an ``IterableDataset``, which can only be read in order: see `leased_stream`."""
 
     kind = "stream"
 

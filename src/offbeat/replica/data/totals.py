@@ -13,8 +13,11 @@ UNREAD = 256
 
 
 class StepTotals:
-    """Of the pass ``key``. A shared step counts at the main worker, with the records of the helpers whose gradients it has.
-    So the totals of all workers have each micro-batch once, however often it was computed."""
+    """Adds up the numbers that a script has recorded in the steps that its worker has taken in the pass ``key``.
+
+    A shared step counts at the main worker, with the records of the helpers whose gradients it has. So the totals of
+    all workers have each micro-batch once, however often it was computed.
+    """
 
     def __init__(self, key: PassKey) -> None:
         self.key = key
@@ -34,7 +37,7 @@ class StepTotals:
         return sum(map(float, self._numbers.get(name, ())), 0.0)
 
     def state_dict(self) -> dict[str, Any]:
-        """For a checkpoint."""
+        """The totals as a checkpoint stores them."""
         return {
             "pass": tuple(self.key),
             "steps": self.steps,

@@ -1,4 +1,7 @@
-"""Objects of other libraries that a script gives to no replica, and that take its worker for the only process."""
+"""Finds objects of other libraries that take a worker for the only process, and so would give wrong results.
+
+These are metrics of torchmetrics and a plain ``Fabric``. A script gives them to no replica, so they are searched for.
+"""
 
 import weakref
 from collections.abc import Iterator

@@ -1,8 +1,9 @@
 """Finds a learning rate that a script computes from a count of its own steps, such as that of ``enumerate``.
 
-A script that sets a new rate in each step, and does not ask for the run's step, can only have such a count. One that asks
-may do so just for its log. But a worker's position in the run advances by uneven jumps, and a rate that follows the run
-changes in proportion to each. One that follows the worker's own count changes by the same amount.
+A script that sets a new learning rate in each step, and does not ask for the run's step, can only have such a count.
+One that asks may do so just for its log. But a worker's position in the run advances by uneven jumps, and a learning
+rate that follows the run changes in proportion to each. One that follows the worker's own count changes by the same
+amount.
 """
 
 import math
@@ -18,19 +19,28 @@ VOTES = 3
 
 
 class OwnCount:
-    """Watches the rates that one script sets."""
+    """Finds a learning rate that a script computes from a count of its own steps, such as that of ``enumerate``.
+
+    A script that sets a new learning rate in each step, and does not ask for the run's step, can only have such a
+    count. One that asks may do so just for its log. But a worker's position in the run advances by uneven jumps. A
+    learning rate that follows the run changes in proportion to each jump, and one that follows the worker's own count
+    changes by the same amount each time.
+    """
 
     def __init__(self) -> None:
-        self._steps: list[tuple[int, float]] = []  # the last ones in a row: position and rate
+        self._steps: list[tuple[int, float]] = []  # the last ones in a row: position and learning rate
         self._votes = 0
 
     def forget(self) -> None:
-        """Record a step that tells nothing: it begins a pass, is out of order, or has no new rate."""
+        """Record a step that tells nothing: it begins a pass, is out of order, or has no new learning rate."""
         self._steps.clear()
 
     def add_step(self, position: int, lr: float, knows_step: bool) -> bool:
-        """Record a step. Returns whether the rates so far follow the worker's own count. ``knows_step``: the script has
-        got the number of a step from the run."""
+        """Record a step, and return whether the learning rates so far follow the worker's own count.
+
+        Args:
+            knows_step: Whether the script has got the number of a step from the run.
+        """
         self._steps = [*self._steps[-2:], (position, lr)]
         if len(self._steps) == 3:
             (p0, r0), (p1, r1), (p2, r2) = self._steps

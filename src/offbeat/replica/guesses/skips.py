@@ -1,9 +1,9 @@
 """Finds the minibatches that a script has skipped, as after an error for lack of memory, so that others train them.
 
-A minibatch is *idle* if the script asks for the next one, and neither a step nor a gradient has resulted from
-it. That need not be a skip: a script may read ahead, gather several minibatches for one ``backward()``, or evaluate.
-So an idle minibatch is judged by the `Habit` that the script has shown with these data, and in doubt it goes with the
-next step. Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.accounts.leases`.
+A minibatch is *idle* if the script asks for the next one, and neither a step nor a gradient has resulted from it. That
+need not be a skip: a script may read ahead, gather several minibatches for one ``backward()``, or evaluate. So an idle
+minibatch is judged by the `Habit` that the script has shown with these data, and in doubt it goes with the next step.
+Whether a pass without any step is an evaluation, only the host knows: see `offbeat.runtime.protocol.accounts.leases`.
 """
 
 import threading
@@ -27,7 +27,7 @@ MAX_IDLE = 64
 
 @dataclass
 class Habit:
-    """How a script has used the minibatches of one kind of pass."""
+    """What a script has shown so far about how it uses the minibatches of passes with one series and length."""
 
     has_stepped: bool = False
     is_prompt: bool = False
@@ -43,7 +43,7 @@ class Habit:
 
 
 class Skips:
-    """Follows the minibatches of one replica, from when they are begun to their step."""
+    """Watches each minibatch from when the script gets it until its step, and reports those that were skipped."""
 
     def __init__(
         self, worker: Driver, modules: Iterable[nn.Module], parameters: Sequence[Tensor], monitor: StepMonitor
@@ -231,7 +231,7 @@ class GradientTrace:
         return not any(g is not None and (g is seen() or g.is_sparse or g.requires_grad) for g, seen in gradients)
 
     def check_growth(self) -> bool:
-        """Whether a gradient is new or was changed since the last call."""
+        """Return whether a gradient is new or was changed since the last call, and remember the present ones."""
         gradients = {k: p.grad for k, p in enumerate(self.parameters) if p.grad is not None}
         before = self._seen
         self._seen = {k: (weakref.ref(g), g._version) for k, g in gradients.items()}

@@ -91,7 +91,7 @@ def in_force(method: Method, binding: OptimizerBinding) -> str:
 
 
 def _initial_lr(binding: OptimizerBinding) -> float | None:
-    """The rate that the script has given its optimizer's first group, before any schedule."""
+    """The learning rate that the script has given its optimizer's first group, before any schedule."""
     if binding.rule is None and binding.served is None:
         return None
     group = binding.given.param_groups[0]

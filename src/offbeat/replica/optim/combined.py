@@ -9,7 +9,10 @@ from torch.optim import Optimizer
 
 
 class CombinedOptimizer:
-    """Optimizers that each have some of a model's parameters. A step is one step of each, in their order."""
+    """Makes several optimizers of one model, such as those of the two modules of a GAN, look like a single one.
+
+    Each has some of the parameters. A step is one step of each, in their order.
+    """
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.optimizers = tuple(optimizers)
@@ -32,7 +35,7 @@ class CombinedOptimizer:
 
 
 class CombinedState(Mapping[Tensor, Any]):
-    """The states of several optimizers, by parameter."""
+    """The ``state`` of a `CombinedOptimizer`: a view of the states of its optimizers, by parameter."""
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self.optimizers = optimizers

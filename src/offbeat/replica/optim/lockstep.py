@@ -1,8 +1,8 @@
-"""Keeps the optimizers of all-reduce's peers equal: see `Lockstep`.
+"""Keeps the optimizers of all peers equal under all-reduce, so that their models do not drift apart: see `Lockstep`.
 
 Each peer's scheduler follows the place of its own minibatch in the data, so their learning rates differ a little in
-every step. All take the step with the mean. A common step count would not do, because a script may set its learning rate
-in any way.
+every step. All take the step with the mean. A common step count would not do, because a script may set its learning
+rate in any way.
 """
 
 import io
@@ -33,7 +33,10 @@ for up to 1,024 peers."""
 
 
 class OptimizerLockstep:
-    """The `Lockstep` of the optimizers in ``binding``. Without one, it has only the rate that the script sets."""
+    """Implements `Lockstep` for the script's optimizers: averages their settings, and copies their state to newcomers.
+
+    If ``binding`` has no optimizer, only the learning rate that the script sets is averaged.
+    """
 
     def __init__(self, binding: OptimizerBinding) -> None:
         self._binding = binding

@@ -29,7 +29,7 @@ TENSORS, ELEMENTS = 4, 256
 
 
 class MasterWeights:
-    """The master weights of one optimizer, if it has any."""
+    """Finds the master weights of one optimizer, if it has any, and updates them when the method changes the model."""
 
     def __init__(self, optimizer: Any) -> None:
         self.optimizer = optimizer
@@ -113,7 +113,8 @@ class MasterWeights:
 
 
 def _paired(value: Any, place: Place, groups: list[list[Tensor]]) -> Iterator[tuple[Place, Tensor, Tensor]]:
-    """The tensors inside of ``value`` that belong to a parameter: by their key, their order, or as its part of a vector."""
+    """The tensors inside of ``value`` that belong to a parameter: by their key, their order, or as its part of a
+    vector."""
     if len(place) > DEPTH:
         return
     if isinstance(value, Tensor):

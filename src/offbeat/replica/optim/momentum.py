@@ -23,7 +23,7 @@ NO_MOMENTUM = re.compile(r"(.*_)?(lr|weight_decay|alpha|rho|beta_?2|b2)(_.*)?")
 
 
 class Setting(NamedTuple):
-    """An entry of a parameter group, or with an ``index`` one number of an entry."""
+    """Names one number in a parameter group: an entry such as ``momentum``, or a part of one, such as ``betas[0]``."""
 
     key: str
     index: int | None = None  # type: ignore[assignment]
@@ -49,12 +49,16 @@ class Setting(NamedTuple):
 
 
 class Momentum(NamedTuple):
-    """What is known of the momentum of a parameter group."""
+    """Which settings of a parameter group are a momentum, and how they act.
+
+    The automatic mode shortens a momentum. That leaves the size of a step as it is if the momentum averages gradients,
+    or if the step is normalized, as in Muon. If it sums them, as in SGD, the learning rate has to make up for it.
+    """
 
     averages: tuple[Setting, ...] = ()
     """Decays that can be shortened at the same learning rate."""
     sums: tuple[Setting, ...] = ()
-    """Decays beta that make a step 1 / (1 - beta) times as long."""
+    """Decays beta that make a step 1 / (1 - beta) times as large."""
     unsure: str = ""
     """The key of a decay among the `averages` that may be a sum. If it is, steps become shorter than they could be."""
     unknown: str = ""
@@ -62,7 +66,10 @@ class Momentum(NamedTuple):
 
 
 def momentum_of(optimizer: Any, group: Mapping[str, Any]) -> Momentum:
-    """The momentum of a ``group`` of ``optimizer``. Raises ``ValueError`` if its `DECLARATION` is invalid."""
+    """Find the momentum of a ``group`` of any ``optimizer``, by its `DECLARATION` or else by the usual keys.
+
+    Raises ``ValueError`` if the declaration is invalid.
+    """
     declared = getattr(optimizer, DECLARATION, None)
     if declared is not None:
         _check(optimizer, declared)
@@ -86,7 +93,7 @@ def momentum_of(optimizer: Any, group: Mapping[str, Any]) -> Momentum:
 
 
 class KnownMomenta:
-    """`momentum_of` for the groups of ``optimizer``, found anew only when a setting other than the rate is replaced."""
+    """Caches `momentum_of` for the groups of ``optimizer``, until a setting other than ``lr`` is replaced."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = optimizer

@@ -1,4 +1,8 @@
-"""The optimizer of a script as a short text for people."""
+"""Reads and handles any optimizer by the conventions of ``torch.optim``, including those of other libraries.
+
+`name_of` describes one for people, `momentum_of` finds its momentum among its settings, and `load_state` restores its
+state without touching the script's settings. A `CombinedOptimizer` makes several optimizers look like one.
+"""
 
 from typing import Any
 
@@ -16,9 +20,10 @@ LONGEST = 300
 
 
 def name_of(optimizer: Any) -> str:
-    """Such as ``AdamW(lr=0.001, weight_decay=0.1)``: the class, the rate, and the settings that are not its defaults.
+    """A short name for people, such as ``AdamW(lr=0.001, weight_decay=0.1)``; empty for None.
 
-    A setting in which groups differ has each value, as in ``lr=0.1 or 0.01``. The name of None is empty.
+    It has the class, the learning rate, and the settings that are not the defaults. A setting in which groups differ
+    has each value, as in ``lr=0.1 or 0.01``.
     """
     if optimizer is None:
         return ""
@@ -28,7 +33,8 @@ def name_of(optimizer: Any) -> str:
 
 
 def is_torchs(optimizer: Any) -> bool:
-    """Whether the class of ``optimizer`` is one of ``torch.optim``, whose steps change only its parameters and its state."""
+    """Whether the class of ``optimizer`` is one of ``torch.optim``, whose steps change only its parameters and its
+    state."""
     return type(optimizer).__module__.split(".")[:2] == ["torch", "optim"]
 
 

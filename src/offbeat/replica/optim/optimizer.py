@@ -1,4 +1,8 @@
-"""Puts the optimizer of a script, or only its learning rate, into the method of the run."""
+"""Puts the optimizer of a script, or only its learning rate, into the method of the run.
+
+`OptimizerBinding` does that. The functions of this module write the messages that tell the user which optimizer and
+which settings are then in force, and what to change if the script and the method do not fit.
+"""
 
 import contextlib
 import math
@@ -39,11 +43,12 @@ NO_LR_TO_SCALE = (
 
 
 class OptionalOptimizer:
-    """An optimizer that is used like any other if it fits the method. If not, the method may take its learning rate only.
+    """Wraps an optimizer that the method may replace. If it fits the method, it is used like any other.
 
-    For scripts that always make an optimizer, as those of a Trainer do, and that may use any method. ``DanaZero()``
-    then has the rate and the schedule of the script's ``SGD(lr=0.1)``, and a momentum of its own. A method that was
-    given a rate must have the same one. Any other optimizer than plain SGD is replaced only by a user's own method.
+    This is for scripts that always make an optimizer, as those of a Trainer do, and that may use any method. A method
+    that does not fit takes only the learning rate: ``DanaZero()`` then has the learning rate and the schedule of the
+    script's ``SGD(lr=0.1)``, and a momentum of its own. A method that was given a learning rate must have the same one.
+    Any other optimizer than plain SGD is replaced only by a user's own method.
 
     ``later`` are parameters of the model that the optimizers may get during the run.
     """
@@ -53,8 +58,10 @@ class OptionalOptimizer:
         self.optimizer: Any = optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
 
     def explain_unused(self, method: Method, reason: str) -> str:
-        """The message that ``method`` uses only the learning rate, for a ``reason``. Raises ``ValueError`` if that cannot
-        be intended."""
+        """The message that ``method`` uses only the learning rate, for a ``reason``.
+
+        Raises ``ValueError`` if that cannot be intended.
+        """
         kind, name = type(method).__name__, type(self.optimizer).__name__
         if isinstance(self.optimizer, CombinedOptimizer):
             raise ValueError(
@@ -88,10 +95,11 @@ class OptionalOptimizer:
 
 
 class OptimizerBinding:
-    """Puts the script's optimizer into the method each time that a worker joins.
+    """Puts the script's optimizer into the run's method. It is called with that method each time the worker joins.
 
-    If the workers of the method step, the optimizer does it. If its server steps, that gets the optimizer's settings
-    with each gradient. Without an optimizer it gets the learning rate that the script sets.
+    If the method's workers take the steps, the optimizer becomes their rule. If its server takes them, the server gets
+    the optimizer's settings with each gradient. Without an optimizer, the method gets the learning rate that the script
+    sets.
     """
 
     def __init__(
@@ -113,15 +121,16 @@ class OptimizerBinding:
         self.served: Rule | None = None
         """The optimizer as the rule of the current method, if the server steps by its settings."""
         self.lr = math.nan
-        """The rate that the script has set, or else that of the method at its first step; nan if it has none."""
+        """The learning rate that the script has set, or else the method's at its first step; nan: it has none."""
         self.numbers = NO_REMARKS
         """The learning rate or the settings that the script has set for the next gradient: see `read_numbers`."""
         self._is_automatic, self._text = is_automatic, ""  # the ``repr`` of the last method
         self.masters = [MasterWeights(one) for one in self.all_given if not is_torchs(one)]
         """Made before the worker joins, when they still equal the model."""
-        self.dial: Dial | None = None  # None: the method has no rate, or a schedule
+        self.dial: Dial | None = None  # None: the method has no learning rate, or a schedule
         self.gain, self.adapts, self.tempo = 1.0, adapts, Tempo()
-        """What the user has asked for (see `RunConfig.adaptation`), and how all steps of the run therefore differ from the script's."""
+        """What the user has asked for (see `RunConfig.adaptation`), and how all steps of the run therefore differ from
+        the script's."""
         self.absent: list[int] = []
         """The parameters without a gradient, if the method has got the last one as a vector."""
         self.make_rule: Callable[..., UserRule] = UserRule
@@ -215,7 +224,7 @@ class OptimizerBinding:
         return [row.at_tempo(self.tempo, self.kind == "adaptive") for row in settings_of(self.given)]
 
     def _set_lr(self, groups: list[dict[str, Any]], method: Method) -> bool:
-        """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.
+        """Use the learning rate of ``groups`` from the next gradient on; returns whether it has changed.
 
         Raises ``ValueError`` if ``method`` cannot use it.
         """

@@ -1,4 +1,4 @@
-"""What a ``GradScaler`` has done to the gradients of a step, and what is left to do.
+"""Finds out whether a ``GradScaler`` has unscaled the gradients of a step, and unscales them if it has not.
 
 A scaler records by optimizer whether it has unscaled the gradients. The script may have named its own optimizer in
 ``unscale_`` and the replica in ``step``, so only the scaler knows. It passes itself to a ``step`` that has the argument
@@ -20,7 +20,7 @@ from ...model.layout import local
 
 
 class GradientScaling(NamedTuple):
-    """The state of a step's gradients."""
+    """Whether the gradients of a step are still scaled, and whether they have overflowed."""
 
     scale: float | None = None
     """The factor that all of them still have; None: they are not scaled."""
@@ -29,14 +29,15 @@ class GradientScaling(NamedTuple):
 
 
 class ScalerReader:
-    """Asks the scaler of each step about the gradients."""
+    """Reads the `GradientScaling` of each step from the script's scaler, and detects gradients unscaled twice."""
 
     def __init__(self) -> None:
         warnings.filterwarnings("ignore", "GradScaler is going to stop passing itself", FutureWarning)
         self._foreign: list[dict[str, Any]] = []  # the scaler's records of unknown optimizers that it had unscaled
 
     def read(self, replica: Optimizer, optimizers: Sequence[Any], scaler: Any) -> GradientScaling:
-        """The `GradientScaling` of the step of ``replica``, which was given these ``optimizers``. ``scaler`` may be None.
+        """The `GradientScaling` of the step of ``replica``, which was given these ``optimizers``. ``scaler`` may be
+        None.
 
         Raises ``RuntimeError`` if the scaler had unscaled the last step's gradients by another optimizer.
         """

@@ -34,8 +34,11 @@ def copies_when_loading(optimizer: Any) -> bool:
 
 
 def load_state(optimizer: Any, saved: dict[str, Any], first_groups: list[dict[str, Any]]) -> None:
-    """``load_state_dict``, except that the groups stay the script's. Of their entries, only those are restored that had
-    changed since they were the ``first_groups``."""
+    """Load a ``saved`` state into an optimizer, without changing the settings that its script has given it.
+
+    Unlike with ``load_state_dict``, the parameter groups stay the script's. Of their entries, only those are restored
+    that had changed since they were the ``first_groups``.
+    """
     groups = optimizer.param_groups
     own = [dict(group) for group in groups]
     # these two decide the device on which torch puts the step counts, and the script may have a GPU now

@@ -30,7 +30,7 @@ IN_MODEL = torch.empty(0)
 
 
 class UserRuleState(NamedTuple):
-    """The optimizer's part of a worker's state. Its slots stay in the optimizer, except just after an average."""
+    """A `UserRule`'s part of a worker's state. Momentum and the like stay in the optimizer, except after an average."""
 
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
@@ -49,7 +49,7 @@ class RuleCache:
     lr: float = math.nan
     """The learning rate of the last step."""
     increments: tuple[Tensor, ...] = ()
-    """What a step at that rate adds to ``step`` and ``rates``, both 0-dim."""
+    """What a step at that learning rate adds to ``step`` and ``rates``, both 0-dim."""
     names: list[str] | None = None
     """`UserRule._names`, once it was called."""
     absent: Sequence[int] = ()
@@ -149,7 +149,8 @@ class UserRule(Rule):
         return UserRuleState(state.step + one, state.rates + increment, state.resets, ()), moved
 
     def present_rate(self) -> float:
-        """The script's learning rate, or 1 if it has none: methods only compare the rates of steps with each other."""
+        """The script's learning rate, or 1 if it has none: methods only compare the learning rates of steps with each
+        other."""
         given = self.optimizer.param_groups[0].get("lr")
         return 1.0 if given is None else float(given)
 

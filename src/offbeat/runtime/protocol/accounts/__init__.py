@@ -1,4 +1,4 @@
-"""The host's bookkeeping: which workers take part, who holds which minibatch, what is done, and when the run is complete.
+"""The host's bookkeeping: which workers take part, who holds which minibatch, and when the run is complete.
 
     minibatches.py  the names of passes and minibatches. Read this first.
     roster.py       what the host knows about each worker

@@ -45,6 +45,7 @@ class PassOpener:
 
     The `Dispatcher` calls it for each request that has an `Opening`.
     """
+
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._passes = leases.passes
@@ -221,6 +222,7 @@ class LeaseGranter:
 
     It also works out how far the run has come from that worker's point of view, for the `Bulletin`.
     """
+
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._passes = leases.passes
@@ -317,7 +319,10 @@ class LeaseGranter:
         return pass_.drained and pass_.new > self._leases.size
 
     def _share(self, worker: int, pace: float) -> float:
-        """A worker's share of the run's steps, if it has this `LeaseRequest.pace`. Unknown paces are like the others."""
+        """A worker's share of the run's steps, if it has this `LeaseRequest.pace`.
+
+        Unknown paces are like the others.
+        """
         own = self._roster.stay(worker)
         if 0 < pace < math.inf:
             own.pace = pace

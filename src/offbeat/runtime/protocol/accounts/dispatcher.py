@@ -111,7 +111,8 @@ class Dispatcher:
         self.leases.refusal = self.leases.refusal or str(RunRefused(f"{self.name_of(worker)}: {text}"))
 
     def _check_restart(self, request: r.CompareData) -> None:
-        """Raise ``ValueError`` if the main worker has prepared other data than the run has had, and that is not accepted."""
+        """Raise ``ValueError`` if the main worker has prepared other data than the run has had, and that is not
+        accepted."""
         opening = request.opening
         if request.after_restart == "stop":
             self.samples.require_same(opening.series, opening.number, opening.length, request.sample)

@@ -56,12 +56,17 @@ class EpochSums:
         self._latest.pop(worker, None)
 
     def _is_beyond(self, worker: int, key: PassKey) -> bool:
-        """Whether a worker sums over a later pass. If it has done so since before this host began, only that shows it."""
+        """Whether a worker sums over a later pass.
+
+        If it has done so since before this host began, only that shows it.
+        """
         return self._latest.get(worker, key).is_beyond(key)
 
     def note_taker(self, key: PassKey, worker: int) -> None:
-        """Record that a worker was given minibatches of the pass ``key``. A part that it has sent before lacks them, and
-        may have others in their place whose steps were lost."""
+        """Record that a worker was given minibatches of the pass ``key``.
+
+        A part that it has sent before lacks them, and may have others in their place whose steps were lost.
+        """
         if self._is_beyond(worker, key) or self._latest.get(worker) == key:
             for (summed, _), parts in self._parts.items():
                 if summed == key and worker in parts:

@@ -4,8 +4,8 @@ The main worker takes no step while it saves or evaluates. The others train on, 
 would be too far advanced for the main worker's next file:
 
 - They begin no epoch until the main worker has come to the one before.
-- They take at most `LeadLimit.slack` minibatches after its last sign of progress. Each may finish `ROUNDS` rounds in any
-  case, so that long rounds on a slow link are not cut short.
+- They take at most `LeadLimit.slack` minibatches after its last sign of progress. Each may finish `ROUNDS` rounds in
+  any case, so that long rounds on a slow link are not cut short.
 
 Nobody waits for a main worker that is away, or that waits for the others itself.
 """

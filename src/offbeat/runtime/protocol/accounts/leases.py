@@ -48,19 +48,19 @@ class Leases:
     def __init__(self, total: int | None = None, workers: int = 1) -> None:
         self.passes = PassTable()
         self.roster = Roster()
-        self.workers = workers  # that were launched
-        self.helpers: Set[int] = frozenset()  # a view of `JobBroker.helpers`
+        self.workers = workers  # how many were launched
+        self.helpers: Set[int] = frozenset()  # the helpers of shared steps: a view of `JobBroker.helpers`
         self.shares_steps = False  # whether worker 0 is to get all minibatches for training, in their order
         self.stopped = False  # whether a worker has ended the run for all: then nothing is leased
         self.refusal = ""  # see `RefuseRun`. No snapshot has it, so that the mended script can resume.
 
         self.total = total
-        self.used = 0
+        self.used = 0  # minibatches that workers have used
         self.leased = 0  # minibatches that workers hold now
         self.skipped = 0  # minibatches that were used before the run
-        self.numbered: Numbered | None = None
+        self.numbered: Numbered | None = None  # only in a run that has begun with snapshots of format 1
 
-        self.epochs: int | None = None  # for which the scripts train, if a worker has reported it
+        self.epochs: int | None = None  # how many epochs the scripts train for, if a worker has reported it
         self.limit: int | None = None  # the position at which the scripts end the training, if that is known
         self.lengths: dict[int, int] = {}  # by series: minibatches in the last pass that was opened, for epochs only
         self.unopened: list[PassKey] = []  # passes that are owed, and that no loop over another pass can make up for

@@ -23,8 +23,8 @@ class End(StrEnum):
     """The state of a run with respect to its end. The host reports it to the launcher, which acts on it."""
 
     AWAITS_START = auto()  # other workers wait until the main one begins
-    TRAINING = auto()  # the workers that are joined, or else any that may come
-    AWAITS_LOST = auto()  # a worker that may be on its way back
+    TRAINING = auto()  # workers are joined, or some may still come
+    AWAITS_LOST = auto()  # a worker whose connection has broken may be on its way back
     AWAITS_MAIN = auto()  # the others have ended their loops, and the main worker is away
     COMPLETE = auto()
 
@@ -45,12 +45,12 @@ class RunLifecycle:
         self.leases = leases
         self.joined = joined
         self.has_main = False  # whether its workers are scripts. Those of a task are all alike.
-        self.has_begun = False  # whether the main worker has, since the workers were last started
+        self.has_begun = False  # whether the main worker has begun since the workers were last started
         self.is_stopping = False  # see `Host.expect_stop`
-        self.waiting: dict[int, float] = {}  # since when each worker has waited for that
+        self.waiting: dict[int, float] = {}  # since when each worker has waited for it to begin
         self.finished: set[int] = set()  # workers whose training loops have ended
         self.lost: set[int] = set()  # workers whose last connection has broken
-        self.stranded = self.launched_with_guests if resumed else set()  # those that the previous host may have had
+        self.stranded = self.launched_with_guests if resumed else set()  # workers of the previous host
         self.idle_since = now  # valid while no worker is joined
         self._last_passes: dict[int, int] = {}  # the last `COUNTED` pass of each finished worker, if it is known
 

@@ -66,8 +66,8 @@ class PassKey(NamedTuple):
 class RunRound(NamedTuple):
     """The size of the run's last round, from which a worker estimates how far the others may have come."""
 
-    workers: Count = 0
-    minibatches: Count = 0  # of all together
+    workers: Count = 0  # that take part
+    minibatches: Count = 0  # in the last messages of all these together
 
 
 class Opening(NamedTuple):

@@ -9,6 +9,8 @@ from . import note_values as v
 from .jobs import Fingerprint
 from .notes import Lifetime, Note, Spelling, Writer
 
+# the declarations of all notes
+
 # the run
 
 SHARING: Note[int | v.Unshared] = Note(

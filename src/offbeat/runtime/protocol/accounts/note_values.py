@@ -1,4 +1,7 @@
-"""The types of the values in the `note_table`. Snapshots have the names of a dataclass's fields, and the order of a tuple's."""
+"""The types of the values in the `note_table`.
+
+Snapshots have the names of a dataclass's fields, and the order of a tuple's.
+"""
 
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -7,6 +10,7 @@ from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 class Unshared(StrEnum):
     """The value of the note `SHARING` in a run whose workers do not share their steps."""
+
     WHOLE = "whole"  # the run takes whole steps
 
 
@@ -46,12 +50,14 @@ class PassSchedule(NamedTuple):
 
 class EpochRange(NamedTuple):
     """The bounds of a loop over epochs, as in ``range``."""
+
     start: int
     stop: int
 
 
 class EpochEdits(NamedTuple):
     """What a script has changed in its registered objects at the start of an epoch."""
+
     epoch: int
     digests: dict[str, str]  # of the new values, by their object and their key in its state
 
@@ -65,6 +71,7 @@ class LoadMarks(NamedTuple):
 
 class PassLRs(NamedTuple):
     """The learning rates at the beginning of a pass, as a scheduler that offbeat does not know has set them."""
+
     number: int
     lrs: list[float | None]  # of each group, at the beginning of that pass
 
@@ -86,6 +93,7 @@ Settings = TypedDict(
 
 class TrainerWork(NamedTuple):
     """The tokens and floating-point operations that a Trainer has counted."""
+
     tokens: int | float
     operations: int | float
 

@@ -71,7 +71,10 @@ class Note[T]:
         return str(value)
 
     def value(self, text: str) -> T | None:
-        """The reverse of `text`; None if that is empty. Raises ``ValueError``: another machine may have written anything."""
+        """The reverse of `text`; None if that is empty.
+
+        Raises ``ValueError``: another machine may have written anything.
+        """
         try:
             return cast(T, msgspec.convert(self._parsed(text), self.kind)) if text else None
         except (ValueError, RecursionError, msgspec.ValidationError) as error:

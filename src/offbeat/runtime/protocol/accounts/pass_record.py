@@ -35,7 +35,7 @@ class Numbered(NamedTuple):
 class SavedPass:
     """The fields of an unfinished pass that a snapshot stores."""
 
-    length: int | None  # as in `Opening`
+    length: int | None  # minibatches; None: unknown until its end
     order: str
     end: float = math.inf  # its number of minibatches; below `length` if a sampler yields fewer
     next: int = 0  # the first minibatch that was never leased
@@ -43,25 +43,25 @@ class SavedPass:
     retries: list[int] = field(default_factory=list)  # minibatches that failed once, and are to be leased again
     failed: set[int] = field(default_factory=set)  # all minibatches that failed once
     drained: bool = False  # whether a worker has completed it: the rest is for workers at later passes, too
-    first: int = 0  # as in `Opening`
+    first: int = 0  # minibatches of earlier passes
 
 
 @dataclass
 class Pass(SavedPass):
-    """The host's record of an unfinished pass: which of its minibatches are new, leased, returned, failed or offered."""
+    """The record of an unfinished pass: which minibatches are new, leased, returned, failed or offered."""
 
     served: set[int] = field(default_factory=set)  # workers that have had minibatches of it
-    leased: int = 0  # its leases that workers hold
+    leased: int = 0  # how many of its minibatches workers hold
     limit: float = math.inf  # as in `Opening`. It is not saved, because a resumed run may train for longer.
     is_whole_run: bool = False  # as in `Opening`
     is_restored: bool = False  # whether it is from a snapshot, and no worker has opened it since
     is_provisional: bool = False  # whether its length and order are only those of other workers than the main one
     has_main_limit: bool = False  # whether its `limit` is the main worker's
     is_training: bool = False  # whether its series and length are those of a pass with a step
-    has_step: bool = False  # whether it has one itself
-    offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # by the workers that have skipped them
+    has_step: bool = False  # whether a worker has taken a step in this very pass
+    offers: dict[frozenset[int], deque[int]] = field(default_factory=dict)  # skipped minibatches, by who did
     skippers: dict[int, frozenset[int]] = field(default_factory=dict)  # the same for offers that were taken
-    keeps_last: bool = False  # see `KeepLast`
+    keeps_last: bool = False  # whether its last minibatch is kept for worker 0
     given_up: int = 0  # minibatches that all workers have skipped
 
     def __post_init__(self) -> None:

@@ -130,7 +130,8 @@ class LeaseRequest(HostRequest[Grant]):
     pace: float = 0.0
     """Its share of the run's steps, up to a factor that all workers have in common; 0: the shares are equal."""
     is_last: bool = False
-    """Whether the worker would wait for the minibatches that others hold, because no later pass could make up for them."""
+    """Whether the worker would wait for the minibatches that others hold, because no later pass could make up for them.
+    """
 
 
 class AskStandby(HostRequest[Noted]):
@@ -376,7 +377,10 @@ class AskOrigin(HostRequest[NoteText]):
     needs_earlier: bool = False
     """Whether its order also depends on the origins of earlier passes, as with a sampler that shuffles in place."""
     replaces: bool = False
-    """Whether the main worker's script begins the pass anew. With shared steps, that counts while none of it is used."""
+    """Whether the main worker's script begins the pass anew.
+
+    With shared steps, that counts while none of it is used.
+    """
 
 
 def note_request(name: str, text: str | None) -> HostRequest[NoteText]:

@@ -17,15 +17,15 @@ class Stay:
     held: dict[Lease, None] = field(default_factory=dict)  # its leases, in the order in which it has got them
     current: Opening | None = None  # the pass from which it takes minibatches
     reached: dict[int, int] = field(default_factory=dict)  # by series: the last pass that it has opened
-    pace: float | None = None  # its last `LeaseRequest.pace`
-    round: int = 0  # the minibatches that it has last reported as used
+    pace: float | None = None  # its relative speed: the last `LeaseRequest.pace`
+    round: int = 0  # how many minibatches its last report has used
     stands_by: bool = False  # whether it takes no share of the minibatches at present
     is_ahead: bool = False  # whether it waits until the run has come to its pass
     has_other_data: bool = False  # whether it only helps with the main worker's steps, and leases nothing
     is_starved: bool = False  # whether it got nothing for its present loop
     completed: Opening | None = None  # the pass that had nothing more for it, until it gets a minibatch again
-    messages: int = 0  # with minibatches, since the main worker's last progress: see `LeadLimit`
-    was_held: bool = False  # whether it has waited for that since its last message
+    messages: int = 0  # those with minibatches since the main worker's last progress: see `LeadLimit`
+    was_held: bool = False  # whether it has waited for the main worker since its last message
 
     @property
     def key(self) -> PassKey | None:

@@ -1,11 +1,13 @@
 """Compares the content of the workers' data sets by a sample, since equal indices need not be equal examples.
 
-A worker reads the same few examples twice, and takes a fingerprint of each of their parts, such as image and label. What
-differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. The sample also
-has digests of these examples after seeding, and of as many more as can be read in a second. They show a single corrected row.
+A worker reads the same few examples twice, and takes a fingerprint of each of their parts, such as image and label.
+What differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. The
+sample also has digests of these examples after seeding, and of as many more as can be read in a second. They show a
+single corrected row.
 
-Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other workers
-for a sample of their present data. They count as other data if those have not changed, or differ in the same pass.
+Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other
+workers for a sample of their present data. They count as other data if those have not changed, or differ in the same
+pass.
 
 A worker with other data is refused, unless it is a helper: its jobs have the main worker's micro-batches.
 """
@@ -19,9 +21,13 @@ from .minibatches import MAIN, PassKey
 EXACT, ROUNDED = -1, -2
 """The `Column.part` of the digests: of what must be equal, and of floats and pixels."""
 SINGLES = 16
-"""How many examples have fingerprints. Each has a digest of its own too, and further digests are of several examples."""
+"""How many examples have fingerprints.
+
+Each has a digest of its own too, and further digests are of several examples.
+"""
 LAST_BITS = 1e-12, 1e-6
-"""The relative differences in a sample's numbers that come from the last bits of float32, and not from those of the sums."""
+"""The relative differences in a sample's numbers that come from the last bits of float32, and not from those of the
+sums."""
 OTHER_AFTER_RESTART = (
     "this process has prepared other training data than the run has had so far, {}. Some examples would be used twice and "
     "others never, and validation data could be trained on. Restore the files, set a seed before any shuffle or split, "
@@ -229,8 +235,8 @@ def certainly_differ(ours: Sample, theirs: Sample) -> bool:
 
 
 def may_differ(ours: Sample, theirs: Sample) -> bool:
-    """Whether anything differs. The digests of floats count only if both machines seem to round alike: most single examples
-    are equal, and none differs in just its last bits."""
+    """Whether anything differs. The digests of floats count only if both machines seem to round alike: most single
+    examples are equal, and none differs in just its last bits."""
     rounded = _unequal_digests(ours, theirs, ROUNDED)
     singles = rounded[:SINGLES]
     rounds_alike = singles.count(True) <= singles.count(False) and not _differ_in_last_bits(ours, theirs)
@@ -239,7 +245,8 @@ def may_differ(ours: Sample, theirs: Sample) -> bool:
 
 
 def _differ_in_last_bits(ours: Sample, theirs: Sample) -> bool:
-    """Whether any example does. On Windows and on Linux, ``torch.randn`` has other last bits in one number of a hundred."""
+    """Whether any example does. On Windows and on Linux, ``torch.randn`` has other last bits in one number of a
+    hundred."""
     for a, b in zip(*([column for column in each if column.part >= 0] for each in (ours, theirs)), strict=False):
         least, most = (bound * max(map(abs, a.numbers), default=0.0) for bound in LAST_BITS)
         if any(least < abs(x - y) < min(most, a.tolerance) for x, y in zip(a.numbers, b.numbers, strict=False)):

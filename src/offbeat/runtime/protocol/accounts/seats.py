@@ -25,7 +25,10 @@ LISTED = 8
 """The most files that a refusal names."""
 
 LocalFiles = dict[Short, dict[Short, Short]]
-"""By the name of each module or file of settings, the digests of its settings. The empty name stands for its whole text."""
+"""By the name of each module or file of settings, the digests of its settings.
+
+The empty name stands for its whole text.
+"""
 
 
 class Option(NamedTuple):
@@ -59,7 +62,8 @@ class Program(NamedTuple):
     ) -> list[ProgramDifference]:
         """How this differs from the program of the ``run``, which the machine ``where`` has.
 
-        The flags ``own`` may differ. They are named without their dashes. ``here`` is the reader's word for this machine.
+        The flags ``own`` may differ. They are named without their dashes. ``here`` is the reader's word for this
+        machine.
         """
         found = []
         if self.version != run.version:
@@ -84,7 +88,8 @@ class Program(NamedTuple):
 
 
 def other_files(ours: LocalFiles, theirs: LocalFiles, where: str, own: Collection[str]) -> list[ProgramDifference]:
-    """How a guest's files differ from those at the machine ``where``, apart from the files and settings that are its ``own``.
+    """How a guest's files differ from those at the machine ``where``, apart from the files and settings that are its
+    ``own``.
 
     A file that only one of them uses does not count. Scripts import and read some only at their main worker.
     """
@@ -148,8 +153,8 @@ class Seats:
     def take(self, name: str, workers: int, occupied: Collection[str], used: Collection[int]) -> Seat:
         """The seat for a machine with ``workers`` workers: its earlier one, or a new one.
 
-        If another machine has the ``name``, and its seat is ``occupied`` or of another size, a number is appended. A new
-        seat has no worker's number that the run has ``used``.
+        If another machine has the ``name``, and its seat is ``occupied`` or of another size, a number is appended. A
+        new seat has no worker's number that the run has ``used``.
         """
         for each in (name if k == 1 else f"{name[:58]}-{k}" for k in count(1)):
             seat = self.seats.get(each)

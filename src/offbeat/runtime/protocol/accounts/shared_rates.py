@@ -26,7 +26,7 @@ class SharedRates(NamedTuple):
     snapshot, needs no further care.
     """
 
-    number: Count  # of the pass that the script was in
+    number: Count  # the number of the pass that the script was in
     position: Count  # of its minibatch in the run; 0: the change was made before the pass
     serial: Count  # one more than that of the newest change that the worker knew
     worker: Count

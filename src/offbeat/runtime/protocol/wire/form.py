@@ -92,7 +92,10 @@ class Form:
 
     @cached_property
     def _first_chunks(self) -> dict[int, int]:
-        """For each other part, by index, the number of chunks before it. They are sent in this order, short ones first."""
+        """For each other part, by index, the number of chunks before it.
+
+        They are sent in this order, short ones first.
+        """
         order = sorted((k for k, part in enumerate(self.parts) if part.shape), key=lambda k: self.parts[k].is_long)
         counts = (len(list(self.parts[k].chunk_sizes())) for k in order)
         return dict(zip(order, accumulate(counts, initial=int(bool(self._head))), strict=False))
@@ -170,7 +173,10 @@ class Form:
         return rebuild(self.like, self._assembled(fetch(0) if self._head else None, vectors, None))
 
     def _assembled(self, head: Chunk | None, vectors: dict[int, Vector], device: torch.device | None) -> list[Tensor]:
-        """The tensors of a parcel with this ``head``, and these numbers for its other parts. For ``device`` see `unpack`."""
+        """The tensors of a parcel with this ``head``, and these numbers for its other parts.
+
+        For ``device`` see `unpack`.
+        """
         if head is not None and (isinstance(head, int) or head.numel() != _length(self._head)):
             raise Corrupt(f"a first chunk that does not have {_length(self._head):,} bytes")
         scalars, tensors = iter(() if head is None else _views(head.to(device or CPU), self._head)), []

@@ -51,7 +51,10 @@ class Heartbeat(Frame, tag=0):
     computing: bool = False
     """Of a peer: whether its script has the next step to do, so that the peer waits for nobody."""
     has_stepped: bool = False
-    """Of a server's worker: whether it has taken a step since its last heartbeat. It reports steps only with a message."""
+    """Of a server's worker: whether it has taken a step since its last heartbeat.
+
+    It reports steps only with a message.
+    """
     ends_round: bool = False
     """Of a server with timed rounds: whether the worker is to end its round now, because a newcomer waits for that."""
 
@@ -110,7 +113,8 @@ class Hello(Frame, tag=1):
     keeps_copy: bool = False
     """Whether the worker keeps a copy of the run, for which it needs `Outline` frames."""
     is_adapter: bool = False
-    """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
+    """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result.
+    """
     may_repeat: bool = False
     """Whether its script means to compute the same gradients as other workers, as with one batch of all data."""
     files: LocalFiles = {}
@@ -131,8 +135,8 @@ class Refused(Frame, tag=2):
     - ``taken``: another process has the worker's number. It may have crashed, so the worker retries for ``timeout``.
     - ``kind``: the run's method is of the other kind: the worker must join as a peer, or as a worker of a server.
     - ``diverged``: what the worker sent is not finite, or would make the model so.
-    - ``spoilt``: the worker's update is absurd or not finite, perhaps by a fault of its machine. It must join again, and
-      keep nothing of its model.
+    - ``spoilt``: the worker's update is absurd or not finite, perhaps by a fault of its machine. It must join again,
+      and keep nothing of its model.
     - ``stopped``: to a guest: the host was asked to stop, and may be resumed.
     - ``restart``: the run has gone back to a checkpoint, from which a new process of the main worker is to continue.
     - ``lost``: only this connection is over, and the worker may join again.
@@ -318,13 +322,17 @@ class Progress(Frame, tag=10):
     shared_rates: SharedRates | None = None
     """The newest learning rates that a script has set, as far as the worker knows."""
     marks: list[tuple[Count, Annotated[list[float], Meta(max_length=1024)]]] = []
-    """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning."""
+    """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning.
+    """
     shared: Annotated[dict[Count, dict[Figure, float]], BY_GRADIENT] = {}
     """For the steps that could be shared, by index: their `Dealer.figures`."""
 
     def extend(self, later: Progress) -> None:
-        """Add a ``later`` report. Lists grow. Another field takes the later value, unless that says nothing: it is None,
-        or the default in a report without gradients."""
+        """Add a ``later`` report. Lists grow.
+
+        Another field takes the later value, unless that says nothing: it is None, or the default in a report without
+        gradients.
+        """
         first = len(self.losses)
         for name, marks, default in _progress_fields():
             value, new = getattr(self, name), getattr(later, name)
@@ -418,9 +426,12 @@ class BufferAnswer(Frame, tag=16):
 
 
 class Leaving(Frame, tag=17):
-    """Worker to host: the worker leaves cleanly. If it is ``done``, or has sent a server its last messages or changed
-    tensors, it stays connected until `MayLeave` arrives: a launcher stops the host as soon as the worker has ended. A peer
-    answers other peers until then, and sends this frame again."""
+    """Worker to host: the worker leaves cleanly.
+
+    If it is ``done``, or has sent a server its last messages or changed tensors, it stays connected until `MayLeave`
+    arrives: a launcher stops the host as soon as the worker has ended. A peer answers other peers until then, and sends
+    this frame again.
+    """
 
     done: bool
     """Whether the training loop has ended, so that the worker does not join again."""
@@ -686,7 +697,8 @@ class AwaitEnd(Frame, tag=49):
 
     worker: Count
     stage: Literal["now", "trained", "saved"]
-    """``now``: at once; ``trained``: no worker trains any longer; ``saved``: worker 0 has also closed this connection."""
+    """``now``: at once; ``trained``: no worker trains any longer; ``saved``: worker 0 has also closed this connection.
+    """
 
 
 class EndReached(Frame, tag=50):
@@ -714,7 +726,8 @@ class StepsEnded(Frame, tag=51):
 
 
 class RoundOver(Frame, tag=52):
-    """Coordinator to peer: all members of its round by the clock have sent `StepsEnded` or are late, or this one is late."""
+    """Coordinator to peer: all members of its round by the clock have sent `StepsEnded` or are late, or this one is
+    late."""
 
     members: Members
     """The workers that take the average; none if this peer is left out."""
@@ -766,8 +779,11 @@ class Relayed(Frame, tag=56):
 
 
 class Guest(Frame, tag=57):
-    """Guest to host, first on a connection of the machine's own, and then once a second: it takes part, and asks for the
-    status. A *guest* is the launcher of a machine that has an invitation. Answer: `News` or `Refused`."""
+    """Guest to host, first on a connection of the machine's own, and then once a second: it takes part, and asks for
+    the status.
+
+    A *guest* is the launcher of a machine that has an invitation. Answer: `News` or `Refused`.
+    """
 
     name: Annotated[str, Meta(pattern=rf"\A{NAME}\Z")]
     workers: Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
@@ -872,7 +888,10 @@ class HelperLeft(Frame, tag=64):
 
 
 class Jobs(Frame, tag=65):
-    """Main worker to host: jobs for its present step, or early ones for the next. Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`."""
+    """Main worker to host: jobs for its present step, or early ones for the next.
+
+    Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`.
+    """
 
     jobs: dict[Count, HelperJob]
     """By helper."""
@@ -999,8 +1018,11 @@ class EarlyJob(Frame, tag=75):
 
 
 class JobClaim(Frame, tag=76):
-    """Helper to host, and host to the main worker at any time: the helper begins a portion of its job, and asks what follows
-    that. Answer, unless the job or the main worker is gone: `ExtendJob`. The helper does not wait for it."""
+    """Helper to host, and host to the main worker at any time: the helper begins a portion of its job, and asks what
+    follows that.
+
+    Answer, unless the job or the main worker is gone: `ExtendJob`. The helper does not wait for it.
+    """
 
     number: Count
     """`HelperJob.number`."""
@@ -1036,7 +1058,8 @@ class CommonState(Frame, tag=78):
     tensors: Annotated[list[tuple[Short, Short, Annotated[list[Count], Meta(max_length=16)]]], Meta(max_length=10_000)]
     """The name, dtype and shape of each."""
     own: Count = 0
-    """The earlier incarnation of the receiver with whose own state it is to go on: see `Leaving.keeps_state`. 0: none."""
+    """The earlier incarnation of the receiver with whose own state it is to go on: see `Leaving.keeps_state`. 0: none.
+    """
 
 
 KINDS: tuple[type[Frame], ...] = tuple(

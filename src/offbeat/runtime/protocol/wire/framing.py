@@ -98,7 +98,10 @@ class Arrived(NamedTuple):
 
 
 Sink = Callable[[int, Tensor], bool]
-"""Is offered the index and the bytes of each chunk of a payload. If it takes them, the payload only keeps their length."""
+"""Is offered the index and the bytes of each chunk of a payload.
+
+If it takes them, the payload only keeps their length.
+"""
 
 
 class Decoder:
