@@ -1,6 +1,7 @@
-"""Which minibatches are in the run's model, for a script's own checkpoints: `Replica.data_state`.
+"""Saves and restores a run's place in its data, for a script that writes checkpoints of its own.
 
-Workers take their minibatches at their own pace, so no single number says which ones are done. The host knows the set.
+Workers take their minibatches at their own pace, so no single number says which ones are done. `data_state` gets the
+set from the host. `LoaderState` serves a script that saves the state of its loader instead.
 """
 
 from collections.abc import Mapping
@@ -23,7 +24,7 @@ def data_state(passes: Passes) -> dict[str, Any]:
         return state | {"passes": number, "start": passes.global_step}
     if worker.is_clocked:  # else the steps of this round would be taken again
         passes.model.read_shipped(has_pass_ended=False)
-    done = passes.request(AskDone(series)).done
+    done = passes.host.request(AskDone(series)).done
     method = worker.terms.method  # the model of a peer has the steps that it has not reported, as has one with edits
     own = {
         ticket.lease
@@ -46,4 +47,4 @@ def load_data_state(passes: Passes, state: Mapping[str, Any]) -> None:
         raise ValueError(f"load_data_state: state = {excerpt(state)}: must be what data_state() has returned") from None
     if passes.cursor.has_stepped:
         raise ValueError("load_data_state: this worker has trained already: call it before the loop")
-    passes.resume(done, passes.request(ContinueFrom(done)).done, *positions)
+    passes.numbering.resume(done, passes.host.request(ContinueFrom(done)).done, *positions)

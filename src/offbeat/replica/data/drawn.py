@@ -14,11 +14,15 @@ FIELDS = 16
 
 
 def require_same(data: Any, passes: Passes) -> None:
-    """Raise ``ValueError`` unless ``data`` are those of the first worker that has passed any."""
+    """Check the ``data`` from which a script draws its own minibatches: see `Replica.steps`.
+
+    Raises:
+        ValueError: They differ from those of the first worker that has passed any, or cannot be compared.
+    """
     terms = passes.worker.terms
     if data is None:
         if terms.has_invitation and terms.worker >= terms.workers:
-            passes.warn_host(
+            passes.host.warn_host(
                 "data", "the data that it draws itself are not compared: pass them to replica.steps(count, data=)"
             )
         return
@@ -28,7 +32,7 @@ def require_same(data: Any, passes: Passes) -> None:
     own = [fingerprint_of(field) for field in fields_of(data, FIELDS)]
     run = passes.notes.agree(DRAWN_DATA, own) or own
     if len(own) != len(run) or not all(ours.matches(theirs) for ours, theirs in zip(own, run, strict=True)):
-        passes.report_refusal("its data differ from the run's")
+        passes.host.report_refusal("its data differ from the run's")
         raise ValueError(
             "steps: the data differ from those of the run's first worker: copy the same files to all machines"
         )

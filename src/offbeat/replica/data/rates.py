@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from ...runtime.protocol.accounts.requests import CheckIn, ShareRates
-from ...runtime.protocol.accounts.shared_rates import MAX_GROUPS, MAX_RATE, Numbers, SharedRates
+from ...runtime.protocol.accounts.shared_rates import MAX_GROUPS, MAX_LR, Numbers, SharedRates
 from ..guesses.own_count import OWN_COUNT, OwnCount
 from .passes import Passes
 
@@ -31,38 +31,45 @@ MAX_MERGED = 8
 
 
 class RunRates:
-    """Keeps the rates of one worker's parameter groups equal to those of the run."""
+    """Keeps the learning rates of one worker's parameter groups equal to those of the run.
+
+    ``groups`` returns the present parameter groups of the script's optimizer.
+    """
 
     def __init__(self, groups: Callable[[], list[Group]], passes: Passes) -> None:
         self.groups, self.passes = groups, passes
         self.is_by_step = False
-        """Whether the script changes its rates only by the run's counters, and never by a metric of its own worker. It
-        then repeats another worker's change by its next step or never, and a later one is a further change."""
+        """Whether the script changes its learning rates only by the run's counters, and never by a metric of its own
+        worker.
+
+        It then repeats another worker's change by its next step or never, and a later one is a further change.
+        """
         self._scheduled = set[int]()  # the groups of the schedulers that were given, each by its `_key`
         self._own_count = OwnCount()
         self._is_told = False  # see `note_told`
-        self._seen = self._read()  # the rates as they were left in the groups
+        self._seen = self._read()  # the learning rates as they were left in the groups
         self._factors: Numbers = (1.0,) * len(self._seen)  # see `SharedRates.factors`
-        self._units: dict[int, float] = {}  # by group: its last rate for the factor 1, which a rate of 0 does not show
+        self._units: dict[int, float] = {}  # by group: its last lr at the factor 1, which an lr of 0 does not show
         self._current: SharedRates | None = None  # the last change that the groups have had
         self._owed: deque[Numbers] = deque(maxlen=MAX_OWED)  # factors taken over, and not repeated by the script
-        self._is_changed = False  # whether the script has changed the rates since the last step
+        self._is_changed = False  # whether the script has changed the learning rates since the last step
         self._has_begun = self._is_loaded = False
         self._stepped_in: int | None = None  # the number of the pass of the last step
         self._sent_in: int | None = None  # that of the last change that was sent at once
         self._minibatch_in = 0  # that of the present minibatch, which is later if the script lags behind the run
 
     def add_scheduler(self, groups: Sequence[Group]) -> None:
-        """Record that a scheduler that counts sets the rates of ``groups``, inside of `scheduling`."""
+        """Record that a scheduler that counts sets the learning rates of ``groups``, inside of `scheduling`."""
         self._scheduled.update(map(_key, groups))
-        self._seen = self._read()  # making a scheduler sets its first rates
+        self._seen = self._read()  # making a scheduler sets its first learning rates
 
     def note_told(self) -> None:
         """Record that the script tells a scheduler where it is, in the argument of a step."""
         self._is_told = True
 
     def note_loaded(self) -> None:
-        """Record that the script has loaded a scheduler from a checkpoint, whose rates have the changes so far."""
+        """Record that the script has loaded a scheduler from a checkpoint, whose learning rates have the changes so
+        far."""
         self._is_loaded = True
 
     @contextlib.contextmanager
@@ -75,7 +82,10 @@ class RunRates:
             self._seen = self._read()
 
     def before_minibatch(self, number: int) -> None:
-        """Prepare for a minibatch of the pass ``number``. A worker that joins late begins with the run's rates."""
+        """Prepare for a minibatch of the pass ``number``.
+
+        A worker that joins late begins with the run's learning rates.
+        """
         self._minibatch_in = number
         if not self._has_begun:
             self._begin()
@@ -87,7 +97,7 @@ class RunRates:
             return
         if not self._has_begun:
             if worker.terms.step:  # a restarted script without passes has had no answer yet
-                passes.request(CheckIn())
+                passes.host.request(CheckIn())
             self._begin()
         is_within, self._stepped_in = self._stepped_in == passes.number, passes.number
         is_told, self._is_told = self._is_told, False
@@ -116,19 +126,19 @@ class RunRates:
                 self._owed.append(factors)
 
     def _watch_count(self, is_set: bool) -> None:
-        """Refuse rates that follow the script's own count. ``is_set``: it has set one since its last step."""
+        """Refuse learning rates that follow the script's own count. ``is_set``: it has set one since its last step."""
         # the position never goes back, so it says nothing about a minibatch that lies before one of an earlier step
         is_in_order = self.passes.cursor.position > self.passes.cursor.stepped
         if self.passes.has_other_number or not (is_set and is_in_order and self._seen and self.passes.running):
             self._own_count.forget()
-        elif self._own_count.is_shown_by(self.passes.cursor.position, self._seen[0], self.passes.knows_step):
-            self.passes.refuse_partial("rate", OWN_COUNT)
+        elif self._own_count.add_step(self.passes.cursor.position, self._seen[0], self.passes.knows_step):
+            self.passes.host.refuse_partial("rate", OWN_COUNT)
 
     def _begin(self) -> None:
-        """Begin with the rates of the run, if it has any."""
+        """Begin with the learning rates of the run, if it has any."""
         self._has_begun, run = True, self.passes.worker.shared_rates
         self._notice()
-        # a change so far is a checkpoint that was loaded, or a rate that this worker is to have for itself
+        # a change so far is a checkpoint that was loaded, or a learning rate that this worker is to have for itself
         self._is_changed, self._factors = False, (1.0,) * len(self._seen)
         if run is not None and not self.of_unknown_schedulers():
             if self._is_loaded and len(run.factors) == len(self._seen):
@@ -149,14 +159,14 @@ class RunRates:
             self._is_changed = True
             self._note_units(before)
             self._factors = tuple(
-                min(now[k] / self._units[k], MAX_RATE) if k in self._units and (before[k] or not factor) else factor
+                min(now[k] / self._units[k], MAX_LR) if k in self._units and (before[k] or not factor) else factor
                 for k, factor in enumerate(self._factors)
             )
 
-    def _note_units(self, rates: Numbers) -> None:
-        """Record that the groups have had these ``rates`` with the present factors."""
-        pairs = enumerate(zip(rates, self._factors, strict=False))
-        self._units |= {k: rate / factor for k, (rate, factor) in pairs if rate and factor}
+    def _note_units(self, lrs: Numbers) -> None:
+        """Record that the groups have had these ``lrs`` with the present factors."""
+        pairs = enumerate(zip(lrs, self._factors, strict=False))
+        self._units |= {k: lr / factor for k, (lr, factor) in pairs if lr and factor}
 
     def _cancel(self, factors: Numbers) -> bool:
         """Whether a change by ``factors`` is one that was taken over already. It is then no longer owed."""
@@ -171,7 +181,7 @@ class RunRates:
         return False
 
     def _offer(self, position: int) -> None:
-        """Make the present rates those of the run, unless it has newer ones."""
+        """Make the present learning rates those of the run, unless it has newer ones."""
         passes, worker = self.passes, self.passes.worker
         serial = 1 if worker.shared_rates is None else worker.shared_rates.serial + 1
         self._current = SharedRates(passes.number, position, serial, worker.terms.worker, self._seen, self._factors)
@@ -179,20 +189,20 @@ class RunRates:
         # the next report may be a round away; but a request needs all ranks, and only one may have made the change
         if self._sent_in != passes.number and passes.ranks.size == 1:
             self._sent_in = passes.number
-            passes.request(ShareRates(self._current))
+            passes.host.request(ShareRates(self._current))
 
     def _take(self, run: SharedRates) -> None:
-        """Put the rates of the run into the groups."""
+        """Put the learning rates of the run into the groups."""
         self._current = run
-        if not len(run.rates) == len(run.factors) == len(self._seen) > 0:
+        if not len(run.lrs) == len(run.factors) == len(self._seen) > 0:
             return
-        rates = list(run.rates)
+        lrs = list(run.lrs)
         self._note_units(self._seen)
         for k, group in enumerate(self.groups()):
             if _key(group) in self._scheduled and self._factors[k]:
-                rates[k] = self._seen[k] * (run.factors[k] / self._factors[k])
+                lrs[k] = self._seen[k] * (run.factors[k] / self._factors[k])
         self._factors = run.factors
-        self.write(rates)
+        self.write(lrs)
 
     def of_unknown_schedulers(self) -> list[int]:
         """The indices of the groups that have a scheduler that was not given. A scheduler adds ``initial_lr``."""
@@ -200,17 +210,17 @@ class RunRates:
         return [k for k, group in groups if "initial_lr" in group and _key(group) not in self._scheduled]
 
     def _read(self) -> Numbers:
-        """The rate of each group; none at all unless each is a valid number."""
-        rates = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
-        return rates if len(rates) <= MAX_GROUPS and all(0 <= rate <= MAX_RATE for rate in rates) else ()
+        """The learning rate of each group; none at all unless each is a valid number."""
+        lrs = tuple(math.nan if group.get("lr") is None else float(group["lr"]) for group in self.groups())
+        return lrs if len(lrs) <= MAX_GROUPS and all(0 <= lr <= MAX_LR for lr in lrs) else ()
 
-    def write(self, rates: Sequence[float]) -> None:
-        """Give the groups these rates, which is no change by the script."""
-        for group, rate in zip(self.groups(), rates, strict=True):
+    def write(self, lrs: Sequence[float]) -> None:
+        """Give the groups these learning rates, which is no change by the script."""
+        for group, lr in zip(self.groups(), lrs, strict=True):
             if hasattr(group["lr"], "fill_"):  # a compiled step refers to this tensor
-                group["lr"].fill_(rate)
+                group["lr"].fill_(lr)
             else:
-                group["lr"] = rate
+                group["lr"] = lr
         self._seen = self._read()
 
 

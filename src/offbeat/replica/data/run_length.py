@@ -1,15 +1,13 @@
 """`RunLength`: the main worker's script says for how many steps and epochs the run trains, whichever is ready first.
 
-Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also train in
-phases, so only the first limit that it sets is compared.
+Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also
+train in phases, so only the first limit that it sets is compared.
 """
-
-from collections.abc import Callable
 
 from ...runtime.protocol.accounts.note_table import EPOCH_RANGE, MAX_STEPS
 from ...runtime.protocol.accounts.note_values import EpochRange
 from ...runtime.worker.run_notes import RunNotes
-from ..per_worker import Kind
+from .host_client import HostClient
 
 MAX_EMPTY = 1000
 """How many passes a script may begin after the run's last step, in order to come to its own."""
@@ -20,31 +18,27 @@ ENDLESS = (
 
 
 class RunLength:
-    """``await_start`` returns when the main worker has begun. ``warn`` is `Passes.warn_host`, ``refuse`` is
-    `Passes.refuse_partial`, and ``refuse_difference`` is `Passes.refuse_difference`."""
+    """Makes the main worker's script decide for how many steps and epochs the run trains, whichever is ready first.
 
-    def __init__(
-        self,
-        notes: RunNotes,
-        is_main: bool,
-        await_start: Callable[[], object],
-        warn: Callable[[str, str], None],
-        refuse: Callable[[Kind, str], None],
-        refuse_difference: Callable[[str, str], None],
-    ) -> None:
-        self._refuse = refuse
+    Machines may disagree, as when a program derives its ``max_steps`` from a shuffle without a seed. A script may also
+    train in phases, so only the first limit that it sets is compared.
+    """
+
+    def __init__(self, host: HostClient, notes: RunNotes, is_main: bool) -> None:
+        self._host = host
         self._notes = notes
         self._is_main = is_main
-        self._await_start = await_start
-        self._warn = warn
-        self._refuse_difference = refuse_difference
         self._stops: dict[int | None, int | None] = {}  # the script's first limit, and what stands for it
         self._has_epochs = False
         self._empty = 0  # see `MAX_EMPTY`
 
     def stop(self, own: int | None, may_grow: bool = False) -> int | None:
-        """The step at which this worker ends, if its script has this limit of its ``own``. It ``may_grow`` unless the
-        script has made a schedule for it."""
+        """The step at which this worker ends its training; None: it has no limit.
+
+        Args:
+            own: The limit that its script has set.
+            may_grow: Whether the worker may train beyond that, because the script has made no schedule for it.
+        """
         if not self._stops:
             self._stops[own] = self._first_stop(own, may_grow)
         return self._stops.get(own, own)
@@ -54,7 +48,7 @@ class RunLength:
             if own is not None:
                 self._notes.write(MAX_STEPS, int(own))
             return own
-        self._await_start()
+        self._host.run_epoch()  # which waits until the main worker has begun
         main = self._notes.read(MAX_STEPS)
         if main is None or main == own:
             return own
@@ -70,7 +64,7 @@ class RunLength:
         if self._is_main:
             self._notes.write(EPOCH_RANGE, EpochRange(own.start, own.stop))
             return own
-        self._await_start()
+        self._host.run_epoch()  # which waits until the main worker has begun
         main = self._notes.read(EPOCH_RANGE)
         if main is None or main.stop == own.stop:
             return own
@@ -81,14 +75,20 @@ class RunLength:
         return range(own.start, stop)
 
     def _report(self, what: str, own: int | None, main: int, stop: int, has_schedule: bool) -> None:
-        """A schedule that the script has made keeps its length, so the worker would step at other rates."""
+        """Warn of another limit than the main worker's. If the script has made a schedule for its own, refuse that.
+
+        Such a schedule keeps its length, so the worker would step at other learning rates than the others.
+        """
         text = f"its {what} is {own}, and that of worker 0 is {main}"
         if has_schedule:
-            self._refuse_difference("length", text)
-        self._warn(what, f"{text}, which counts: it ends after {stop}")
+            self._host.refuse_difference("length", text)
+        self._host.warn_host(what, f"{text}, which counts: it ends after {stop}")
 
     def note_pass_after_end(self) -> None:
-        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take. A lone one is warned."""
+        """Raise ``ValueError`` if the script keeps waiting for steps that the run will not take.
+
+        A lone one is warned.
+        """
         self._empty += 1
         if self._empty <= MAX_EMPTY:
             return
@@ -98,5 +98,5 @@ class RunLength:
                     f"max_steps = {own}: the run has ended at step {stop}, as worker 0 has set it, and this script does "
                     "not leave its loop: give all machines the same settings"
                 )
-        self._refuse("counter", ENDLESS)
-        self._warn("endless", ENDLESS)
+        self._host.refuse_partial("counter", ENDLESS)
+        self._host.warn_host("endless", ENDLESS)

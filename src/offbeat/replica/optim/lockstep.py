@@ -1,8 +1,8 @@
-"""Keeps the optimizers of all-reduce's peers equal: see `Lockstep`.
+"""Keeps the optimizers of all peers equal under all-reduce, so that their models do not drift apart: see `Lockstep`.
 
 Each peer's scheduler follows the place of its own minibatch in the data, so their learning rates differ a little in
-every step. All take the step with the mean. A common step count would not do, because a script may set its learning rate
-in any way.
+every step. All take the step with the mean. A common step count would not do, because a script may set its learning
+rate in any way.
 """
 
 import io
@@ -33,7 +33,10 @@ for up to 1,024 peers."""
 
 
 class OptimizerLockstep:
-    """The `Lockstep` of the optimizers in ``binding``. Without one, it has only the rate that the script sets."""
+    """Implements `Lockstep` for the script's optimizers: averages their settings, and copies their state to newcomers.
+
+    If ``binding`` has no optimizer, only the learning rate that the script sets is averaged.
+    """
 
     def __init__(self, binding: OptimizerBinding) -> None:
         self._binding = binding
@@ -101,9 +104,9 @@ class OptimizerLockstep:
     def agree(self, mean: Tensor) -> None:
         binding = self._binding
         rows, end = mean.tolist(), len(self._own) + len(binding.tempo)
-        *values, rate, size = map(math.fsum, rows[:end])
-        if not all(map(partial(math.isclose, rel_tol=1e-12), (rate, size), binding.tempo)):
-            binding.tempo = Tempo(rate, size)  # they may count different numbers of workers
+        *values, lr_factor, size = map(math.fsum, rows[:end])
+        if not all(map(partial(math.isclose, rel_tol=1e-12), (lr_factor, size), binding.tempo)):
+            binding.tempo = Tempo(lr_factor, size)  # they may count different numbers of workers
         if binding.rule is not None:
             binding.rule.cache.absent = [k for k, share in enumerate(chain(*rows[end:])) if not share]
             groups = binding.given.param_groups

@@ -1,4 +1,8 @@
-"""Puts the optimizer of a script, or only its learning rate, into the method of the run."""
+"""Puts the optimizer of a script, or only its learning rate, into the method of the run.
+
+`OptimizerBinding` does that. The functions of this module write the messages that tell the user which optimizer and
+which settings are then in force, and what to change if the script and the method do not fit.
+"""
 
 import contextlib
 import math
@@ -25,25 +29,26 @@ from ..edits import StepMonitor
 from .combined import CombinedOptimizer
 from .masters import MasterWeights
 from .naming import is_torchs
-from .user_rule import UserRule, has_rates, takes_rule, with_user_optimizer
+from .user_rule import UserRule, has_lrs, takes_rule, with_user_optimizer
 
 BEGUN_WITHOUT = "the run has begun without the settings of this optimizer: leave it out, or start a new run"
 NOTHING_TO_ADAPT = (
     "--adapt changes the script's optimizer, and {} steps by settings of its own here: leave out --adapt, and tune those, "
     "or try --gain"
 )
-NO_RATE_TO_SCALE = (
+NO_LR_TO_SCALE = (
     "--gain {:g}: {} has no constant learning rate that it could multiply. Multiply the method's schedule itself, or pass "
     "an optimizer to the Replica"
 )
 
 
 class OptionalOptimizer:
-    """An optimizer that is used like any other if it fits the method. If not, the method may take its learning rate only.
+    """Wraps an optimizer that the method may replace. If it fits the method, it is used like any other.
 
-    For scripts that always make an optimizer, as those of a Trainer do, and that may use any method. ``DanaZero()``
-    then has the rate and the schedule of the script's ``SGD(lr=0.1)``, and a momentum of its own. A method that was
-    given a rate must have the same one. Any other optimizer than plain SGD is replaced only by a user's own method.
+    This is for scripts that always make an optimizer, as those of a Trainer do, and that may use any method. A method
+    that does not fit takes only the learning rate: ``DanaZero()`` then has the learning rate and the schedule of the
+    script's ``SGD(lr=0.1)``, and a momentum of its own. A method that was given a learning rate must have the same one.
+    Any other optimizer than plain SGD is replaced only by a user's own method.
 
     ``later`` are parameters of the model that the optimizers may get during the run.
     """
@@ -53,8 +58,10 @@ class OptionalOptimizer:
         self.optimizer: Any = optimizers[0] if len(optimizers) == 1 else CombinedOptimizer(optimizers)
 
     def explain_unused(self, method: Method, reason: str) -> str:
-        """The message that ``method`` uses only the learning rate, for a ``reason``. Raises ``ValueError`` if that cannot
-        be intended."""
+        """The message that ``method`` uses only the learning rate, for a ``reason``.
+
+        Raises ``ValueError`` if that cannot be intended.
+        """
         kind, name = type(method).__name__, type(self.optimizer).__name__
         if isinstance(self.optimizer, CombinedOptimizer):
             raise ValueError(
@@ -62,17 +69,17 @@ class OptionalOptimizer:
                 f"{len(self.optimizer.optimizers)} optimizers: use a method whose workers take the steps, such as "
                 "LocalSGD"
             )
-        if not has_rates(self.optimizer):
+        if not has_lrs(self.optimizer):
             raise ValueError(
                 f"{kind} takes the steps at the learning rate of {name}, which has lr = None: set it to a number, or "
                 "use a method whose workers take the steps, such as LocalSGD"
             )
         inner = parts_of(method)[-1]
         group, own, default = self.optimizer.param_groups[0], rate_of(method), rate_of(type(inner)())
-        rate = float(group.get("initial_lr", group["lr"]))
-        if not isinstance(own, Schedule) and own not in (default, rate):
+        lr = float(group.get("initial_lr", group["lr"]))
+        if not isinstance(own, Schedule) and own not in (default, lr):
             raise ValueError(
-                f"{kind} has the learning rate {own:g}, and {name} has {rate:g}: leave out the method's, which "
+                f"{kind} has the learning rate {own:g}, and {name} has {lr:g}: leave out the method's, which "
                 "then uses the optimizer's, or make them equal"
             )
         is_plain = type(self.optimizer) is torch.optim.SGD and not any(
@@ -82,16 +89,17 @@ class OptionalOptimizer:
         if not (is_plain or is_users or reason == BEGUN_WITHOUT):
             raise ValueError(reason)
         return (
-            f"{kind} takes the steps: it uses the learning rate of {name} ({rate:g}), and none of its other settings; "
+            f"{kind} takes the steps: it uses the learning rate of {name} ({lr:g}), and none of its other settings; "
             f"{reason}"
         )
 
 
 class OptimizerBinding:
-    """Puts the script's optimizer into the method each time that a worker joins.
+    """Puts the script's optimizer into the run's method. It is called with that method each time the worker joins.
 
-    If the workers of the method step, the optimizer does it. If its server steps, that gets the optimizer's settings
-    with each gradient. Without an optimizer it gets the learning rate that the script sets.
+    If the method's workers take the steps, the optimizer becomes their rule. If its server takes them, the server gets
+    the optimizer's settings with each gradient. Without an optimizer, the method gets the learning rate that the script
+    sets.
     """
 
     def __init__(
@@ -113,15 +121,16 @@ class OptimizerBinding:
         self.served: Rule | None = None
         """The optimizer as the rule of the current method, if the server steps by its settings."""
         self.lr = math.nan
-        """The rate that the script has set, or else that of the method at its first step; nan if it has none."""
+        """The learning rate that the script has set, or else the method's at its first step; nan: it has none."""
         self.numbers = NO_REMARKS
         """The learning rate or the settings that the script has set for the next gradient: see `read_numbers`."""
         self._is_automatic, self._text = is_automatic, ""  # the ``repr`` of the last method
         self.masters = [MasterWeights(one) for one in self.all_given if not is_torchs(one)]
         """Made before the worker joins, when they still equal the model."""
-        self.dial: Dial | None = None  # None: the method has no rate, or a schedule
+        self.dial: Dial | None = None  # None: the method has no learning rate, or a schedule
         self.gain, self.adapts, self.tempo = 1.0, adapts, Tempo()
-        """What the user has asked for (see `RunConfig.adaptation`), and how all steps of the run therefore differ from the script's."""
+        """What the user has asked for (see `RunConfig.adaptation`), and how all steps of the run therefore differ from
+        the script's."""
         self.absent: list[int] = []
         """The parameters without a gradient, if the method has got the last one as a vector."""
         self.make_rule: Callable[..., UserRule] = UserRule
@@ -202,10 +211,10 @@ class OptimizerBinding:
                 with_settings(self.served, settings)  # here an error reaches the script
                 self.numbers = self.numbers._replace(rate=settings[0][0], settings=settings)
         elif self.rule is None:
-            is_set = self._set_rate(groups, method)
+            is_set = self._set_lr(groups, method)
             if is_set or (tempo.rate != 1 and self.numbers.rate is None):
                 if self.dial is None:
-                    raise ValueError(NO_RATE_TO_SCALE.format(tempo.rate, type(method).__name__))
+                    raise ValueError(NO_LR_TO_SCALE.format(tempo.rate, type(method).__name__))
                 self.dial.value = rate = self.lr * tempo.rate
                 is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
                 self.numbers = self.numbers._replace(rate=rate, scheduled=self.given is None and is_own)
@@ -214,16 +223,16 @@ class OptimizerBinding:
         """Those of each group of the script's optimizer, as a server is to use them."""
         return [row.at_tempo(self.tempo, self.kind == "adaptive") for row in settings_of(self.given)]
 
-    def _set_rate(self, groups: list[dict[str, Any]], method: Method) -> bool:
-        """Use the rate of ``groups`` from the next gradient on; returns whether it has changed.
+    def _set_lr(self, groups: list[dict[str, Any]], method: Method) -> bool:
+        """Use the learning rate of ``groups`` from the next gradient on; returns whether it has changed.
 
         Raises ``ValueError`` if ``method`` cannot use it.
         """
         lr = float(groups[0]["lr"])
-        if len(groups) > 1 and len(rates := sorted({float(group["lr"]) for group in groups})) > 1:
+        if len(groups) > 1 and len(lrs := sorted({float(group["lr"]) for group in groups})) > 1:
             raise ValueError(
                 f"{type(method).__name__} steps all parameters at one learning rate, and the groups of param_groups "
-                f"have {rates}: give them the same one, or use a method whose workers take the steps, such as LocalSGD"
+                f"have {lrs}: give them the same one, or use a method whose workers take the steps, such as LocalSGD"
             )
         if lr == self.lr:
             return False

@@ -30,7 +30,7 @@ IN_MODEL = torch.empty(0)
 
 
 class UserRuleState(NamedTuple):
-    """The optimizer's part of a worker's state. Its slots stay in the optimizer, except just after an average."""
+    """A `UserRule`'s part of a worker's state. Momentum and the like stay in the optimizer, except after an average."""
 
     step: Tensor  # steps taken, 0-dim
     rates: Tensor  # sum of their learning rates, 0-dim
@@ -49,7 +49,7 @@ class RuleCache:
     lr: float = math.nan
     """The learning rate of the last step."""
     increments: tuple[Tensor, ...] = ()
-    """What a step at that rate adds to ``step`` and ``rates``, both 0-dim."""
+    """What a step at that learning rate adds to ``step`` and ``rates``, both 0-dim."""
     names: list[str] | None = None
     """`UserRule._names`, once it was called."""
     absent: Sequence[int] = ()
@@ -145,11 +145,12 @@ class UserRule(Rule):
             moved = flat.read()
         if (lr := self.present_rate()) != cache.lr:  # making new tensors at each step would cost more than adding them
             cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)
-        one, rate = cache.increments
-        return UserRuleState(state.step + one, state.rates + rate, state.resets, ()), moved
+        one, increment = cache.increments
+        return UserRuleState(state.step + one, state.rates + increment, state.resets, ()), moved
 
     def present_rate(self) -> float:
-        """The script's learning rate, or 1 if it has none: methods only compare the rates of steps with each other."""
+        """The script's learning rate, or 1 if it has none: methods only compare the learning rates of steps with each
+        other."""
         given = self.optimizer.param_groups[0].get("lr")
         return 1.0 if given is None else float(given)
 
@@ -274,7 +275,7 @@ def _needs_closure(optimizer: Any) -> bool:
     return any(p.default is p.empty and p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD) for p in rest)
 
 
-def has_rates(optimizer: Any) -> bool:
+def has_lrs(optimizer: Any) -> bool:
     """Whether each group has a learning rate. One that finds its own, as Adafactor of transformers does, has None."""
     return all(group.get("lr") is not None for group in optimizer.param_groups)
 

@@ -1,11 +1,13 @@
 """Compares the content of the workers' data sets by a sample, since equal indices need not be equal examples.
 
-A worker reads the same few examples twice, and takes a fingerprint of each of their parts, such as image and label. What
-differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. The sample also
-has digests of these examples after seeding, and of as many more as can be read in a second. They show a single corrected row.
+A worker reads the same few examples twice, and takes a fingerprint of each of their parts, such as image and label.
+What differs between its two readings is random, as by augmentation, and sets the tolerance of the comparison. The
+sample also has digests of these examples after seeding, and of as many more as can be read in a second. They show a
+single corrected row.
 
-Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other workers
-for a sample of their present data. They count as other data if those have not changed, or differ in the same pass.
+Data may change from pass to pass. So if a newcomer's differ from those of an earlier pass, the host asks the other
+workers for a sample of their present data. They count as other data if those have not changed, or differ in the same
+pass.
 
 A worker with other data is refused, unless it is a helper: its jobs have the main worker's micro-batches.
 """
@@ -19,9 +21,13 @@ from .minibatches import MAIN, PassKey
 EXACT, ROUNDED = -1, -2
 """The `Column.part` of the digests: of what must be equal, and of floats and pixels."""
 SINGLES = 16
-"""How many examples have fingerprints. Each has a digest of its own too, and further digests are of several examples."""
+"""How many examples have fingerprints.
+
+Each has a digest of its own too, and further digests are of several examples.
+"""
 LAST_BITS = 1e-12, 1e-6
-"""The relative differences in a sample's numbers that come from the last bits of float32, and not from those of the sums."""
+"""The relative differences in a sample's numbers that come from the last bits of float32, and not from those of the
+sums."""
 OTHER_AFTER_RESTART = (
     "this process has prepared other training data than the run has had so far, {}. Some examples would be used twice and "
     "others never, and validation data could be trained on. Restore the files, set a seed before any shuffle or split, "
@@ -30,7 +36,7 @@ OTHER_AFTER_RESTART = (
 
 
 class Column(NamedTuple):
-    """One number for each example of a sample, or the digests of one kind."""
+    """A column of a `Sample`: one number for each sampled example, or all digests of one kind."""
 
     part: int  # of an example, which the number is about
     tolerance: float  # by which a number may differ at another worker; below 0: the numbers are random
@@ -41,7 +47,7 @@ Sample = Sequence[Column]
 
 
 class Seen(NamedTuple):
-    """The sample of the first worker that has sent one for a pass."""
+    """A sample that the host has received, with the worker and the pass that it is from."""
 
     worker: int
     series: int
@@ -51,7 +57,12 @@ class Seen(NamedTuple):
 
 
 class Samples:
-    """The samples that a host has seen, of the last ``kept`` passes that had one. ``name_of`` names a worker."""
+    """Compares each worker's sample with those that the host has seen, and decides which workers have other data.
+
+    Args:
+        kept: Of how many passes the samples are kept.
+        name_of: Returns the name of a worker, for messages.
+    """
 
     def __init__(self, kept: int, name_of: Callable[[int], str]) -> None:
         self._name_of = name_of
@@ -189,15 +200,15 @@ class Samples:
         if self._doubted.pop(worker, None) or self._refusals.pop(worker, ""):
             self._senders = {sender for sender in self._senders if sender[0] != worker}
 
-    def state(self) -> list[Any]:
-        """For a snapshot."""
+    def state_dict(self) -> list[Any]:
+        """The samples that the host has seen, as a snapshot stores them."""
         return [
             [*seen[:-1], [[part, tolerance, list(numbers)] for part, tolerance, numbers in seen.sample]]
             for seen in self._seen
         ]
 
-    def load(self, state: Iterable[Any]) -> None:
-        """Take the samples in a `state`."""
+    def load_state_dict(self, state: Iterable[Any]) -> None:
+        """Take the samples in a `state_dict`."""
         for worker, series, number, length, sample in state:
             self._seen.append(Seen(worker, series, number, length, [Column(*column) for column in sample]))
 
@@ -224,8 +235,8 @@ def certainly_differ(ours: Sample, theirs: Sample) -> bool:
 
 
 def may_differ(ours: Sample, theirs: Sample) -> bool:
-    """Whether anything differs. The digests of floats count only if both machines seem to round alike: most single examples
-    are equal, and none differs in just its last bits."""
+    """Whether anything differs. The digests of floats count only if both machines seem to round alike: most single
+    examples are equal, and none differs in just its last bits."""
     rounded = _unequal_digests(ours, theirs, ROUNDED)
     singles = rounded[:SINGLES]
     rounds_alike = singles.count(True) <= singles.count(False) and not _differ_in_last_bits(ours, theirs)
@@ -234,7 +245,8 @@ def may_differ(ours: Sample, theirs: Sample) -> bool:
 
 
 def _differ_in_last_bits(ours: Sample, theirs: Sample) -> bool:
-    """Whether any example does. On Windows and on Linux, ``torch.randn`` has other last bits in one number of a hundred."""
+    """Whether any example does. On Windows and on Linux, ``torch.randn`` has other last bits in one number of a
+    hundred."""
     for a, b in zip(*([column for column in each if column.part >= 0] for each in (ours, theirs)), strict=False):
         least, most = (bound * max(map(abs, a.numbers), default=0.0) for bound in LAST_BITS)
         if any(least < abs(x - y) < min(most, a.tolerance) for x, y in zip(a.numbers, b.numbers, strict=False)):

@@ -1,4 +1,8 @@
-"""The machines of a run with an invitation: whether they have started the same program, and their workers' numbers."""
+"""The machines of a run with an invitation.
+
+A guest must start the same `Program` as the first machine, and this module lists the differences. Each machine then has
+a `Seat`, which keeps the numbers of its workers for it.
+"""
 
 import hashlib
 import re
@@ -21,7 +25,10 @@ LISTED = 8
 """The most files that a refusal names."""
 
 LocalFiles = dict[Short, dict[Short, Short]]
-"""By the name of each module or file of settings, the digests of its settings. The empty name stands for its whole text."""
+"""By the name of each module or file of settings, the digests of its settings.
+
+The empty name stands for its whole text.
+"""
 
 
 class Option(NamedTuple):
@@ -43,7 +50,7 @@ class ProgramDifference(NamedTuple):
 
 
 class Program(NamedTuple):
-    """What a machine starts."""
+    """What a machine's launcher starts: the version of offbeat, the script and its arguments, mostly as digests."""
 
     version: Short  # of offbeat, with a digest of its source
     script: Short  # the name of the file or module
@@ -55,7 +62,8 @@ class Program(NamedTuple):
     ) -> list[ProgramDifference]:
         """How this differs from the program of the ``run``, which the machine ``where`` has.
 
-        The flags ``own`` may differ. They are named without their dashes. ``here`` is the reader's word for this machine.
+        The flags ``own`` may differ. They are named without their dashes. ``here`` is the reader's word for this
+        machine.
         """
         found = []
         if self.version != run.version:
@@ -80,7 +88,8 @@ class Program(NamedTuple):
 
 
 def other_files(ours: LocalFiles, theirs: LocalFiles, where: str, own: Collection[str]) -> list[ProgramDifference]:
-    """How a guest's files differ from those at the machine ``where``, apart from the files and settings that are its ``own``.
+    """How a guest's files differ from those at the machine ``where``, apart from the files and settings that are its
+    ``own``.
 
     A file that only one of them uses does not count. Scripts import and read some only at their main worker.
     """
@@ -137,15 +146,15 @@ class Seat:
 
 @dataclass
 class Seats:
-    """The seats of a run, by name."""
+    """The seats of a run's machines, by name. It gives each machine a range of worker numbers that no other has."""
 
     seats: dict[str, Seat] = field(default_factory=dict)
 
     def take(self, name: str, workers: int, occupied: Collection[str], used: Collection[int]) -> Seat:
         """The seat for a machine with ``workers`` workers: its earlier one, or a new one.
 
-        If another machine has the ``name``, and its seat is ``occupied`` or of another size, a number is appended. A new
-        seat has no worker's number that the run has ``used``.
+        If another machine has the ``name``, and its seat is ``occupied`` or of another size, a number is appended. A
+        new seat has no worker's number that the run has ``used``.
         """
         for each in (name if k == 1 else f"{name[:58]}-{k}" for k in count(1)):
             seat = self.seats.get(each)
@@ -161,12 +170,12 @@ class Seats:
         """The seat by which a worker with this number may join; None if it may not."""
         return next((seat for seat in self.seats.values() if seat.is_checked and worker in seat.workers), None)
 
-    def content(self) -> dict[str, tuple[int, int]]:
+    def state_dict(self) -> dict[str, tuple[int, int]]:
         """The first number and the number of workers of each machine."""
         return {name: (seat.workers.start, len(seat.workers)) for name, seat in self.seats.items()}
 
-    def restore(self, content: dict[str, tuple[int, int]]) -> None:
-        """Add the seats of an earlier `content`, except those whose name or numbers are taken now."""
-        for name, (first, workers) in content.items():
+    def load_state_dict(self, state: dict[str, tuple[int, int]]) -> None:
+        """Add the seats of an earlier `state_dict`, except those whose name or numbers are taken now."""
+        for name, (first, workers) in state.items():
             if name not in self.seats and all(seat.workers.stop <= first for seat in self.seats.values()):
                 self.seats[name] = Seat(name, range(first, first + workers))

@@ -1,4 +1,8 @@
-"""`Form`: how a message becomes a payload, and a payload a message."""
+"""Turns tensors into the payload of a frame, and back.
+
+Both ends know the `Form` of a method's message, so its payload has only the numbers. The state that peers have in
+`Common` has no fixed form, so its frame lists the names, dtypes and shapes.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -22,7 +26,7 @@ _PADDING = [torch.zeros(size, dtype=torch.uint8, device=CPU) for size in range(8
 
 
 class TensorPart(NamedTuple):
-    """A tensor of a message."""
+    """Where one tensor of a message lies in the payload, and the dtype in which it is sent."""
 
     begin: int  # the offset of its first byte in a payload that is sent as a whole, a multiple of 8
     end: int  # the offset after its last byte
@@ -47,7 +51,10 @@ class TensorPart(NamedTuple):
 
 @dataclass(frozen=True)
 class Form:
-    """The structure, shapes and dtypes that all messages of one kind have. Large ones are sent as a `Parcel`."""
+    """The structure, shapes and dtypes that all messages of one kind have. It packs and unpacks their payloads.
+
+    A large message is sent in chunks, as a `Parcel`.
+    """
 
     like: Message  # with tensors on the meta device
     narrow: bool = False
@@ -85,7 +92,10 @@ class Form:
 
     @cached_property
     def _first_chunks(self) -> dict[int, int]:
-        """For each other part, by index, the number of chunks before it. They are sent in this order, short ones first."""
+        """For each other part, by index, the number of chunks before it.
+
+        They are sent in this order, short ones first.
+        """
         order = sorted((k for k, part in enumerate(self.parts) if part.shape), key=lambda k: self.parts[k].is_long)
         counts = (len(list(self.parts[k].chunk_sizes())) for k in order)
         return dict(zip(order, accumulate(counts, initial=int(bool(self._head))), strict=False))
@@ -163,7 +173,10 @@ class Form:
         return rebuild(self.like, self._assembled(fetch(0) if self._head else None, vectors, None))
 
     def _assembled(self, head: Chunk | None, vectors: dict[int, Vector], device: torch.device | None) -> list[Tensor]:
-        """The tensors of a parcel with this ``head``, and these numbers for its other parts. For ``device`` see `unpack`."""
+        """The tensors of a parcel with this ``head``, and these numbers for its other parts.
+
+        For ``device`` see `unpack`.
+        """
         if head is not None and (isinstance(head, int) or head.numel() != _length(self._head)):
             raise Corrupt(f"a first chunk that does not have {_length(self._head):,} bytes")
         scalars, tensors = iter(() if head is None else _views(head.to(device or CPU), self._head)), []

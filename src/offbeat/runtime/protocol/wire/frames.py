@@ -51,13 +51,16 @@ class Heartbeat(Frame, tag=0):
     computing: bool = False
     """Of a peer: whether its script has the next step to do, so that the peer waits for nobody."""
     has_stepped: bool = False
-    """Of a server's worker: whether it has taken a step since its last heartbeat. It reports steps only with a message."""
+    """Of a server's worker: whether it has taken a step since its last heartbeat.
+
+    It reports steps only with a message.
+    """
     ends_round: bool = False
     """Of a server with timed rounds: whether the worker is to end its round now, because a newcomer waits for that."""
 
 
 History = tuple[Count, Count]
-"""A sequence of models: the epoch of the host, and how often the run has begun there."""
+"""Names a sequence of models: the incarnation base of the host, and how often the run has begun at that host."""
 
 
 class Hello(Frame, tag=1):
@@ -110,13 +113,14 @@ class Hello(Frame, tag=1):
     keeps_copy: bool = False
     """Whether the worker keeps a copy of the run, for which it needs `Outline` frames."""
     is_adapter: bool = False
-    """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result."""
+    """Whether the worker trains adapters of a pretrained model, whose frozen parameters are not a part of the result.
+    """
     may_repeat: bool = False
     """Whether its script means to compute the same gradients as other workers, as with one batch of all data."""
     files: LocalFiles = {}
     """In a run with an invitation, the script's own modules and its settings, which must be the first machine's."""
     standing: ScriptStanding = "new"
-    """Of the main worker: by this the host decides whether the run goes back to a checkpoint."""
+    """For the main worker: where its script stands. From this the host decides whether to go back to a checkpoint."""
 
 
 class Refused(Frame, tag=2):
@@ -131,8 +135,8 @@ class Refused(Frame, tag=2):
     - ``taken``: another process has the worker's number. It may have crashed, so the worker retries for ``timeout``.
     - ``kind``: the run's method is of the other kind: the worker must join as a peer, or as a worker of a server.
     - ``diverged``: what the worker sent is not finite, or would make the model so.
-    - ``spoilt``: the worker's update is absurd or not finite, perhaps by a fault of its machine. It must join again, and
-      keep nothing of its model.
+    - ``spoilt``: the worker's update is absurd or not finite, perhaps by a fault of its machine. It must join again,
+      and keep nothing of its model.
     - ``stopped``: to a guest: the host was asked to stop, and may be resumed.
     - ``restart``: the run has gone back to a checkpoint, from which a new process of the main worker is to continue.
     - ``lost``: only this connection is over, and the worker may join again.
@@ -192,7 +196,7 @@ class Welcome(Frame, tag=3):
     checkpoint: CheckpointName = ""
     """For the main worker: the checkpoint at which the run stands, if it does."""
     dtypes: list[Short] = []
-    """Of a server: the run's `ModelDescription.dtypes`, which all messages have. The worker's own may differ."""
+    """From a server: the run's `ModelDescription.dtypes`, which all messages have. The worker's own may differ."""
 
 
 class StateTensor(Frame, tag=4):
@@ -269,10 +273,10 @@ class Progress(Frame, tag=10):
     """Seconds that each gradient took."""
     waited: list[float] = []
     """Seconds for which the worker had waited before it began each gradient."""
-    rates: list[float | None] = []
+    lrs: list[float | None] = []
     """The learning rate that the script had set for each gradient; None: it had set none."""
     scheduled: bool = False
-    """Whether a scheduler has derived ``rates`` from the method's own, so that they follow the workers as that does."""
+    """Whether a scheduler has derived ``lrs`` from the method's own, so that they follow the workers as that does."""
     settings: Annotated[list[list[float]], LATEST] = []
     """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
     absent: Annotated[list[tuple[Count, Count]], LATEST] = []
@@ -318,13 +322,17 @@ class Progress(Frame, tag=10):
     shared_rates: SharedRates | None = None
     """The newest learning rates that a script has set, as far as the worker knows."""
     marks: list[tuple[Count, Annotated[list[float], Meta(max_length=1024)]]] = []
-    """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning."""
+    """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning.
+    """
     shared: Annotated[dict[Count, dict[Figure, float]], BY_GRADIENT] = {}
     """For the steps that could be shared, by index: their `Dealer.figures`."""
 
     def extend(self, later: Progress) -> None:
-        """Add a ``later`` report. Lists grow. Another field takes the later value, unless that says nothing: it is None,
-        or the default in a report without gradients."""
+        """Add a ``later`` report. Lists grow.
+
+        Another field takes the later value, unless that says nothing: it is None, or the default in a report without
+        gradients.
+        """
         first = len(self.losses)
         for name, marks, default in _progress_fields():
             value, new = getattr(self, name), getattr(later, name)
@@ -418,9 +426,12 @@ class BufferAnswer(Frame, tag=16):
 
 
 class Leaving(Frame, tag=17):
-    """Worker to host: the worker leaves cleanly. If it is ``done``, or has sent a server its last messages or changed
-    tensors, it stays connected until `MayLeave` arrives: a launcher stops the host as soon as the worker has ended. A peer
-    answers other peers until then, and sends this frame again."""
+    """Worker to host: the worker leaves cleanly.
+
+    If it is ``done``, or has sent a server its last messages or changed tensors, it stays connected until `MayLeave`
+    arrives: a launcher stops the host as soon as the worker has ended. A peer answers other peers until then, and sends
+    this frame again.
+    """
 
     done: bool
     """Whether the training loop has ended, so that the worker does not join again."""
@@ -686,7 +697,8 @@ class AwaitEnd(Frame, tag=49):
 
     worker: Count
     stage: Literal["now", "trained", "saved"]
-    """``now``: at once; ``trained``: no worker trains any longer; ``saved``: worker 0 has also closed this connection."""
+    """``now``: at once; ``trained``: no worker trains any longer; ``saved``: worker 0 has also closed this connection.
+    """
 
 
 class EndReached(Frame, tag=50):
@@ -714,7 +726,8 @@ class StepsEnded(Frame, tag=51):
 
 
 class RoundOver(Frame, tag=52):
-    """Coordinator to peer: all members of its round by the clock have sent `StepsEnded` or are late, or this one is late."""
+    """Coordinator to peer: all members of its round by the clock have sent `StepsEnded` or are late, or this one is
+    late."""
 
     members: Members
     """The workers that take the average; none if this peer is left out."""
@@ -766,8 +779,11 @@ class Relayed(Frame, tag=56):
 
 
 class Guest(Frame, tag=57):
-    """Guest to host, first on a connection of the machine's own, and then once a second: it takes part, and asks for the
-    status. A *guest* is the launcher of a machine that has an invitation. Answer: `News` or `Refused`."""
+    """Guest to host, first on a connection of the machine's own, and then once a second: it takes part, and asks for
+    the status.
+
+    A *guest* is the launcher of a machine that has an invitation. Answer: `News` or `Refused`.
+    """
 
     name: Annotated[str, Meta(pattern=rf"\A{NAME}\Z")]
     workers: Annotated[int, Meta(ge=1, le=MAX_WORKERS)]
@@ -786,7 +802,7 @@ class Guest(Frame, tag=57):
 
 
 class FinalModel(NamedTuple):
-    """The model of a run that is over."""
+    """Tells a guest about the model of a run that is over, so that it can download it."""
 
     size: Count  # bytes of model.pt
     description: ModelDescription  # from which a guest writes the other files
@@ -797,19 +813,19 @@ class News(Frame, tag=58):
     """Host to guest: the answer to `Guest`."""
 
     name: Annotated[str, Meta(pattern=rf"\A{NAME}\Z")]
-    """Of the guest in this run. It has a number appended if another machine has the same."""
+    """The guest's name in this run. It has a number appended if another machine has the same name."""
     first: Count
     """The number of the guest's first worker."""
     timeout: Annotated[float, Meta(gt=0)]
     """As in `Welcome`."""
     status: str
-    """That of the run, as JSON."""
+    """The status of the run, as JSON."""
     result: FinalModel | None = None
     """None until the run is over, and its model is written."""
     hash_seed: Annotated[str, Meta(pattern=SEED_PATTERN)] = DEFAULT_SEED
     """The ``PYTHONHASHSEED`` of the run's workers."""
     start_seed: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """With which their programs begin under ``--trainer``."""
+    """The seed with which the workers' programs begin under ``--trainer``."""
 
 
 class AskResult(Frame, tag=59):
@@ -872,7 +888,10 @@ class HelperLeft(Frame, tag=64):
 
 
 class Jobs(Frame, tag=65):
-    """Main worker to host: jobs for its present step, or early ones for the next. Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`."""
+    """Main worker to host: jobs for its present step, or early ones for the next.
+
+    Answer, for each: `JobDone`, `JobDropped` or `HelperLeft`.
+    """
 
     jobs: dict[Count, HelperJob]
     """By helper."""
@@ -897,7 +916,7 @@ class JobDone(Frame, tag=66):
     frozen: list[Count] = []
     """The parameters that do not require a gradient, as in `absent`."""
     finding: AuditResult | None = None
-    """Of the job's audit."""
+    """The result of the job's audit, if it had one."""
     advancing: Short = ""
     """The name of state that the helper's micro-batches advance, if it has found any."""
     read: WeightRead | None = None
@@ -905,7 +924,7 @@ class JobDone(Frame, tag=66):
     problem: InputProblem | None = None
     """Why it has given the job back, if that is for its micro-batches."""
     results: list[Packed] = []
-    """Of the calls in the job of an evaluation. An empty one has failed."""
+    """In the job of an evaluation, the result of each call. An empty one means that the call has failed."""
     worker: Count = 0
     """The helper. The host sets it."""
 
@@ -919,8 +938,10 @@ class JobDropped(Frame, tag=67):
 
 
 class Publish(Frame, tag=68):
-    """Main worker to host, while it leads: a move follows, as one `MovePiece` for each bucket in their order.
-    Answer, after the last one: `HostAnswer` with the next minibatches."""
+    """Main worker to host, while it leads: a weight delta follows, as one `MovePiece` for each bucket in their order.
+
+    Answer, after the last one: `HostAnswer` with the next minibatches.
+    """
 
     step: Count
     """As in `Push`; likewise ``gradients``."""
@@ -932,18 +953,18 @@ class Publish(Frame, tag=68):
 
 
 class MovePiece(Frame, tag=69):
-    """Main worker to host, and host to a helper at any time: a bucket of a move. Payload: the piece."""
+    """Main worker to host, and host to a helper at any time: one bucket of a weight delta. Payload: the piece."""
 
     version: Count
-    """Of the model after the move."""
+    """The version of the model after the weight delta."""
     bucket: Count
     bits: Bits
     sent: Instant
-    """When, on the sender's clock."""
+    """When the piece was sent, on the sender's clock."""
     is_finite: bool = True
-    """Of the main worker: whether its weights are. The host does not read the piece."""
+    """From the main worker: whether its weights are finite. The host does not read the piece."""
     wants_receipt: bool = False
-    """Of the host: whether the helper is to answer with `PieceTaken`."""
+    """From the host: whether the helper is to answer with `PieceTaken`."""
 
 
 class PieceTaken(Frame, tag=70):
@@ -974,14 +995,14 @@ class CheckpointPart(Frame, tag=73):
     name: CheckpointName
     offset: Count
     size: Count
-    """Of the whole file."""
+    """The bytes of the whole file."""
 
 
 class PartTaken(Frame, tag=74):
     """Worker to host, at any time: a `CheckpointPart` is written, so that the host may send another one."""
 
     wants_more: bool = True
-    """Of that checkpoint."""
+    """Whether the worker wants the rest of that checkpoint."""
 
 
 # working ahead
@@ -997,8 +1018,11 @@ class EarlyJob(Frame, tag=75):
 
 
 class JobClaim(Frame, tag=76):
-    """Helper to host, and host to the main worker at any time: the helper begins a portion of its job, and asks what follows
-    that. Answer, unless the job or the main worker is gone: `ExtendJob`. The helper does not wait for it."""
+    """Helper to host, and host to the main worker at any time: the helper begins a portion of its job, and asks what
+    follows that.
+
+    Answer, unless the job or the main worker is gone: `ExtendJob`. The helper does not wait for it.
+    """
 
     number: Count
     """`HelperJob.number`."""
@@ -1034,7 +1058,8 @@ class CommonState(Frame, tag=78):
     tensors: Annotated[list[tuple[Short, Short, Annotated[list[Count], Meta(max_length=16)]]], Meta(max_length=10_000)]
     """The name, dtype and shape of each."""
     own: Count = 0
-    """The earlier incarnation of the receiver with whose own state it is to go on: see `Leaving.keeps_state`. 0: none."""
+    """The earlier incarnation of the receiver with whose own state it is to go on: see `Leaving.keeps_state`. 0: none.
+    """
 
 
 KINDS: tuple[type[Frame], ...] = tuple(
