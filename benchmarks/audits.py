@@ -20,9 +20,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from offbeat.core.tiles import Bits
 from offbeat.model.parameters import Parameters
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import Mirror
-from offbeat.shared_steps.script.probe import sketch
+from offbeat.shared_steps.pieces import PackerPair
+from offbeat.shared_steps.script.auditing import sketch
 
 from .support.jobs import SMOL
 from .support.measure import Row
@@ -117,7 +117,7 @@ def run(audits: int = AUDITS) -> list[Row]:
     weights = Parameters(main).tensors
     for weight in Parameters(old).tensors:
         weight.data = weight.data.float()
-    packer = PackerPair.of(BucketLayout([p.shape for p in weights], [p.dtype for p in weights])).moves
+    packer = PackerPair.of(BucketLayout([p.shape for p in weights], [p.dtype for p in weights])).weight_deltas
     start = torch.cat([p.detach().float().flatten() for p in weights])
     mirror = Mirror(packer, start, [start.device] * len(packer.buckets))
     optimizer, distances = torch.optim.AdamW(weights, 2e-4), defaultdict(list)

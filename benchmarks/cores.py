@@ -9,12 +9,12 @@ from unittest import mock
 import torch
 
 import offbeat as ob
-from offbeat._base.cpus import cpus
+from offbeat._base.machine import cpus
 from offbeat.core.server import ParameterServer
-from offbeat.experiment.threads import torch_threads
 from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, evaluate
 from offbeat.kernels.visits import transaction
+from offbeat.simulator.gradients import torch_threads
 
 from .support.measure import Row, seconds
 

@@ -31,8 +31,7 @@ from torch.nn import functional as F
 import offbeat as ob
 from offbeat.core.tiles import Bits
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codings import PackerPair
-from offbeat.shared_steps.pieces import Packer
+from offbeat.shared_steps.pieces import Packer, PackerPair
 from offbeat.tasks import Supervised
 from offbeat.tasks.cifar import crop_and_flip
 from offbeat.tasks.recipe import OnDevice

@@ -21,10 +21,10 @@ import torch
 from torch import Tensor
 
 from offbeat.core.compression import Codec, encoded
-from offbeat.experiment.threads import torch_threads
 from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, evaluate
 from offbeat.methods.added_moves.codecs import CODECS
+from offbeat.simulator.gradients import torch_threads
 
 from .support.measure import Row, seconds
 from .support.systems import SCRIPTS

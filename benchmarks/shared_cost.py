@@ -39,10 +39,10 @@ from typing import Any, NamedTuple
 
 import torch
 
-from offbeat.experiment.threads import torch_threads
 from offbeat.kernels.compiler import codec_kernels
 from offbeat.kernels.vector import Vector, evaluate
 from offbeat.methods.added_moves.codecs import FOUR_BITS, encode
+from offbeat.simulator.gradients import torch_threads
 
 from .support.fleet import FAILURES, Failed, Fleet, fleet
 from .support.footprint import INTERVAL, family, memory

@@ -20,8 +20,8 @@ from benchmarks.support.page import made_with, markdown
 from offbeat._base.json import number
 from offbeat.report import png
 from offbeat.reproduce import STUDIES, Finding, Published, texts
-from offbeat.reproduce.curve_plot import draw_curves
-from offbeat.reproduce.papers import PAPERS
+from offbeat.reproduce.plots import draw_curves
+from offbeat.reproduce.study import PAPERS
 
 DOCS = Path(__file__).parent
 RESULTS, PAGE = DOCS / "evidence", DOCS / "evidence.md"

@@ -21,7 +21,7 @@ from offbeat.replica import per_worker
 from offbeat.replica.exit import _process
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import HostLink
-from offbeat.shared_steps.script.awaited import has_compiled
+from offbeat.shared_steps.script.arrivals import has_compiled
 from tests.support.cases import COLLECTED, is_stable, share_of
 from tests.support.endpoints import Endpoint, open_files
 from tests.support.runs import (
@@ -126,7 +126,7 @@ def short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def no_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The default method steps at the full rate from the start, also where the first moves agree."""
-    monkeypatch.setattr("offbeat.methods.added_moves.gain.WARM_RATE", math.inf)
+    monkeypatch.setattr("offbeat.methods.added_moves.rule.WARM_LR_FACTOR", math.inf)
 
 
 @pytest.fixture

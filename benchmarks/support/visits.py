@@ -18,8 +18,7 @@ from offbeat.names import read
 from offbeat.parameter_server.exchange import RemoteServer
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.joining import Applicant
-from offbeat.runtime.worker.own_model import OwnModel
+from offbeat.runtime.worker.joining import Applicant, OwnModel
 
 TOKEN, TIMEOUT, REPEATS = "bench", 120.0, 5
 

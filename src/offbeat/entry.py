@@ -23,8 +23,8 @@ from .auto.choice import Automatic
 from .core.gossip import GossipMethod
 from .core.method import Method, ServerMethod
 from .core.periodic import PeriodicMethod
+from .core.server import for_share, sends_shares
 from .core.server_optimizer import served_with
-from .core.shards import for_share, sends_shares
 from .kernels.home import Home
 from .parameter_server.clocked import ClockedWorker
 from .parameter_server.exchange import Exchange, RankExchange, RemoteServer
@@ -38,8 +38,7 @@ from .runtime.worker.describe import Introduction
 from .runtime.worker.driver import PLAIN, Conduct, Driver
 from .runtime.worker.frozen import FrozenState
 from .runtime.worker.gpus import describe_devices
-from .runtime.worker.joining import Applicant
-from .runtime.worker.own_model import OwnModel
+from .runtime.worker.joining import Applicant, OwnModel
 from .runtime.worker.ranks import RankGroup
 from .runtime.worker.run_copy import RunCopy
 from .whole_steps.worker import Rounds

@@ -50,7 +50,7 @@ class MustRestart(SystemExit):
 class RunRefused(ValueError):
     """The run would give a wrong result, so it ends at all workers, and none is restarted. The message says what to change.
 
-    Inside of offbeat, call `Passes.refuse` or `Harness.refuse`. These tell the host first, which then refuses each
+    Inside of offbeat, call `HostClient.refuse`. It tells the host first, which then refuses each
     further request, so a script that catches the exception does not get on either. A worker that is not in the run
     raises it directly, and its launcher stops the workers of that machine.
     """

@@ -15,18 +15,16 @@ from typing import Any
 
 from . import methods
 from .auto import choice  # noqa: F401 - so that `Automatic` is a known method
-from .core import groups, server_optimizer  # noqa: F401 - likewise
+from .core import server_optimizer  # noqa: F401 - likewise
 from .core.compression import Codec
 from .core.descent import Rule
-from .core.fragments import Fragmentation
+from .core.fragments import Fragmentation, Merge
+from .core.lr import lr_of, with_lr
 from .core.master import Correction
-from .core.merge import Merge
 from .core.method import Method
-from .core.rates import rate_of, with_rate
 from .core.schedule import Rate, Schedule
-from .core.signatures import signature_of
 from .core.topology import Topology
-from .core.values import ByWorkers, concrete_subclasses, parse, refuse
+from .core.values import ByWorkers, concrete_subclasses, parse, refuse, signature_of
 
 KINDS = (Method, Correction, Merge, Codec, Fragmentation, Rule, Schedule, Topology)
 """Base classes of a method and its parts."""
@@ -34,8 +32,8 @@ KINDS = (Method, Correction, Merge, Codec, Fragmentation, Rule, Schedule, Topolo
 
 def kinds() -> tuple[type[Any], ...]:
     """Base classes of values that can be written as text. Their subclasses are known, a user's once they are imported."""
-    from .simulator.cluster import MemberEvent  # a real worker has no use for the simulator
-    from .simulator.faults import Fault
+    # a real worker has no use for the simulator
+    from .simulator.cluster import Fault, MemberEvent
     from .simulator.speed import Speed
 
     return *KINDS, Speed, MemberEvent, Fault
@@ -61,7 +59,7 @@ def _importable(file: Path) -> str:
 
 def names() -> dict[str, Callable[..., Any]]:
     """Every constructor by its class name. A class of the library takes precedence over a user's of the same name."""
-    from .simulator import chips, speedup  # noqa: F401 - for their subclasses
+    from .simulator import speed, speedup  # noqa: F401 - for their subclasses
     from .simulator.cluster import Cluster
     from .simulator.network import Link, Network
     from .simulator.processors import Machines
@@ -120,9 +118,9 @@ def constructor(cls: type[Method]) -> Callable[..., Method]:
         method = cls(*args, **settings)
         if lr is None:
             return method
-        if rate_of(method) is None:
+        if lr_of(method) is None:
             refuse(method, "lr", lr, "this method has no learning rate: leave it out")
-        return with_rate(method, lr)
+        return with_lr(method, lr)
 
     make.__signature__ = inspect.Signature([*own.values(), signature_of(make).parameters["lr"]])  # type: ignore[attr-defined]
     return make

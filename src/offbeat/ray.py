@@ -24,14 +24,13 @@ import torch
 from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError, TaskCancelledError
 from ray.util.metrics import Gauge
 
-from ._base import encryption, hash_seed
-from ._base.log import SERVER
-from ._base.redaction import without_secrets
+from ._base import security, seeds
+from ._base.log import SERVER, without_secrets
 from .core.method import Method
 from .errors import LinkLost
 from .host.host import Host
+from .launcher.copies import STARTED, RemoteFolder
 from .launcher.folder import holds_run
-from .launcher.store import STARTED, RemoteFolder
 from .names import load, read
 from .overlay import workers as overlays
 from .replica.exit import leave_all
@@ -99,7 +98,7 @@ class HostActor:
         self.address = f"{address}:{self.host.port}"
         if restarted or resume:
             self.host.resume(restarted=not restarted)  # whether the workers are new too
-            self.host.machine.resumed |= restarted  # a store has no trace before the first snapshot
+            self.host.state.run.resumed |= restarted  # a store has no trace before the first snapshot
         self.placed: set[int] = set()  # workers whose tasks have started
         self.has_begun, self.started = bool(restarted), time.perf_counter()
         self.gauges = {name: Gauge(f"offbeat_{name}", f"{name} of the run") for name in ("gradients", "workers")}
@@ -155,7 +154,7 @@ class HostActor:
     def end_if_trained(self) -> None:
         """End the run if it only waits for workers that have nothing left to do. Wait until its files are written."""
         with self.host.lock:
-            ends = self.host.machine.trained or self.host.machine.over
+            ends = self.host.state.trained or self.host.state.over
         if ends:
             self.host.stop(LEAVING)
             self.thread.join()
@@ -337,14 +336,14 @@ def _with_hash_seed(options: dict[str, Any]) -> dict[str, Any]:
     """Ray's ``options`` for a task whose process has the run's ``PYTHONHASHSEED``, unless they or the job name one."""
     environment = dict(options.get("runtime_env") or {})
     variables = {**ray.get_runtime_context().runtime_env.env_vars(), **environment.get("env_vars", {})}
-    variables.setdefault(hash_seed.VARIABLE, hash_seed.choose_seed(""))
+    variables.setdefault(seeds.HASH_VARIABLE, seeds.choose_seed(""))
     return options | {"runtime_env": environment | {"env_vars": variables}}
 
 
 def shared_variables() -> dict[str, str]:
     """The settings in this process's environment that hold for all workers. Ray's tasks do not inherit them."""
     return {
-        name: os.environ[name] for name in ("OFFBEAT_BACKEND", "OFFBEAT_GRACE", encryption.NO_TLS) if name in os.environ
+        name: os.environ[name] for name in ("OFFBEAT_BACKEND", "OFFBEAT_GRACE", security.NO_TLS) if name in os.environ
     }
 
 

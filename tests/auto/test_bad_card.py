@@ -9,7 +9,7 @@ import torch
 import offbeat as ob
 from offbeat.parameter_server.screen import KNOWN, STRIKES
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.host import HostMachine
+from offbeat.runtime.protocol.host import HostState
 from tests.support.census import use_small_blocks
 from tests.support.virtual_runs import compute
 
@@ -47,7 +47,7 @@ def texts(run, kind: str) -> list[str]:
 
 
 def is_known(run, worker: int) -> bool:
-    return worker in run.machine.sessions and run.machine.sessions[worker].visits > 2 * KNOWN
+    return worker in run.state.sessions and run.state.sessions[worker].visits > 2 * KNOWN
 
 
 @pytest.mark.parametrize(
@@ -74,16 +74,16 @@ def test_one_fault_reaches_no_model_and_loses_no_minibatch(clock, monkeypatch, f
             pending.pop()(replica)
 
     def is_over():
-        return run.machine.joins[workers - 1] > 1 and is_known(run, workers - 1)
+        return run.state.run.joins[workers - 1] > 1 and is_known(run, workers - 1)
 
     together(run, lambda worker: train_until(make(run, worker), is_over, before_step), workers)
     trace, (warning,) = run.trace(), [text for text in texts(run, "warning") if "has sent an update" in text]
     assert warning.startswith(f"worker {workers - 1} ")
     assert float(trace.column("loss").max()) < 100
     assert error(run.folder / "model.pt") < 0.5
-    assert len(trace) == run.machine.leases.used
-    assert not run.machine.leases.unused
-    assert Counter(each.what for each in trace.incidents)["set aside"] == run.machine.records.pilot.retreats == 0
+    assert len(trace) == run.state.leases.used
+    assert not run.state.leases.unused
+    assert Counter(each.what for each in trace.incidents)["set aside"] == run.state.records.pilot.rollbacks == 0
 
 
 @pytest.mark.parametrize("fault", [garbage, not_a_number])
@@ -107,9 +107,9 @@ def test_a_worker_that_keeps_going_wrong_is_sent_away_and_the_rate_stays(clock, 
 
     together(run, work)
     warnings = texts(run, "warning")
-    assert (len(warnings) >= STRIKES, run.machine.records.sent_away) == (True, {1})
+    assert (len(warnings) >= STRIKES, run.state.records.sent_away) == (True, {1})
     assert all(text.startswith("worker 1 ") for text in warnings)
-    assert (run.machine.admission.method.scale, run.machine.records.pilot.retreats) == (1, 0)
+    assert (run.state.admission.method.scale, run.state.records.pilot.rollbacks) == (1, 0)
     assert error(run.folder / "model.pt") < 0.5
 
 
@@ -119,25 +119,25 @@ def test_a_run_rolls_back_at_once_if_all_workers_diverge(clock, monkeypatch, wor
     run = clock.serve(RunConfig(workers=workers, beat=0.05, every=1000.0))
     kept_old = []
 
-    def take_over(machine, old, x, usual=HostMachine.take_over):
-        kept_old.append(run.machine is old)
-        return usual(machine, old, x)
+    def take_over(state, old, x, usual=HostState._roll_back):
+        kept_old.append(run.state is old)
+        return usual(state, old, x)
 
-    monkeypatch.setattr(HostMachine, "take_over", take_over)
+    monkeypatch.setattr(HostState, "_roll_back", take_over)
 
     def before_step(replica):
-        if run.machine.records.pilot.retreats == 0 and run.machine.gradients > 20:
+        if run.state.records.pilot.rollbacks == 0 and run.state.gradients > 20:
             not_a_number(replica)
-        clock.wait_until(lambda: run.machine.change is None, "the host to go back")
+        clock.wait_until(lambda: run.state.run.change is None, "the host to go back")
 
     def is_over():
-        return run.machine.records.pilot.retreats and all(is_known(run, worker) for worker in range(workers))
+        return run.state.records.pilot.rollbacks and all(is_known(run, worker) for worker in range(workers))
 
     together(run, lambda worker: train_until(make(run, worker), is_over, before_step), workers)
     (text,) = [text for text in texts(run, "choice") if "goes back" in text]
     assert "training has diverged at all workers" in text
     assert kept_old == [True]
-    assert (run.machine.admission.method.scale, run.machine.records.sent_away) == (0.25, set())
+    assert (run.state.admission.method.scale, run.state.records.sent_away) == (0.25, set())
 
 
 def test_a_steep_warm_up_and_large_edits_pass(clock):
@@ -167,7 +167,7 @@ def test_a_newcomer_does_not_wait_for_the_long_round_of_a_worker_that_was_alone(
 
     def work(worker):
         if worker:
-            clock.wait_until(lambda: run.machine.running and run.machine.gradients, "the first round")
+            clock.wait_until(lambda: run.state.running and run.state.gradients, "the first round")
         replica = make(run, worker)
         while not is_over:  # no pass ends, which would end the round too
             replica.model(DATA[0][0]).square().mean().backward()
@@ -178,4 +178,4 @@ def test_a_newcomer_does_not_wait_for_the_long_round_of_a_worker_that_was_alone(
         replica.leave()
 
     together(run, work)
-    assert run.machine.records.steps[1] > 20
+    assert run.state.records.steps[1] > 20

@@ -42,8 +42,8 @@ def steps_of_workers(clock, steps, is_counted=True, **options):
 
     clock.map(script, range(4))
     run.join()
-    assert run.machine.gradients == steps
-    return run, sorted(run.machine.records.steps.values(), reverse=True)
+    assert run.state.gradients == steps
+    return run, sorted(run.state.records.steps.values(), reverse=True)
 
 
 @pytest.mark.parametrize("is_counted", [True, False], ids=["steps", "a pass"])
@@ -113,4 +113,4 @@ def test_a_script_that_steps_several_optimizers_must_name_its_method(clock, meth
     else:
         clock.map(script, range(workers))
         run.join()
-        assert run.machine.gradients == 12
+        assert run.state.gradients == 12

@@ -10,8 +10,8 @@ import torch
 
 import offbeat as ob
 from offbeat.auto.outlook import Outlook
-from offbeat.core.rates import rate_of
-from offbeat.methods.added_moves.times import Bottleneck
+from offbeat.core.lr import lr_of
+from offbeat.methods.added_moves.plan import Bottleneck
 from tests.support.sentences import sentences
 
 MOMENTUM, ADAM = ob.SGD(0.05, momentum=0.9), ob.Adam(0.01)
@@ -190,7 +190,7 @@ def test_a_schedule_goes_on_with_the_gradients_of_the_run(name):
     chosen = {"AllReduce": ob.AllReduce(), "DiLoCo": ob.DiLoCo(), "ServerOptimizer": ob.ServerOptimizer(ob.ASGD())}[
         name
     ]
-    assert rate_of(automatic.running(chosen, 20, 4))(3) == (23 if name == "ServerOptimizer" else 32)
+    assert lr_of(automatic.running(chosen, 20, 4))(3) == (23 if name == "ServerOptimizer" else 32)
 
 
 @pytest.mark.parametrize("lr", [3.2, 30.0])

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.auto.best import BestModel
+from offbeat.auto.watchdog import BestModel
 from offbeat.core import compression
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.storage import snapshot
@@ -76,10 +76,10 @@ def test_a_run_adds_moves_says_what_to_expect_and_uses_each_minibatch_once(clock
 
     together(run, work)
     trace = run.trace()
-    assert run.machine.admission.method == ob.AddedMoves()
+    assert run.state.admission.method == ob.AddedMoves()
     assert re.search("the throughput of the fastest one|no faster than the fastest one", trace.notices[0].text)
     assert trace.notices[0].text in run.log_lines
-    assert len(trace) == run.machine.leases.used == 8 * len(DATA)
+    assert len(trace) == run.state.leases.used == 8 * len(DATA)
     assert [incident.what for incident in trace.incidents] == ["joined", "joined", "left", "left"]
     assert max(event.extra["gain"] for event in trace if event.extra["gain"] > 0) > 1
     assert error(run.folder / "model.pt") < 1e-2
@@ -178,8 +178,10 @@ def test_after_a_pass_all_workers_have_the_model_of_the_host(clock):
         replica, model, _ = joined(run, worker, barrier, method)
         ours = steps(replica)
         next(ours)
-        clock.wait_until(lambda: all(run.machine.records.steps.get(w) for w in range(2)), "the first messages")
-        if len(run.machine.server.state.timetable.round.turns) < 2:  # the other was late, and waits for this round
+        clock.wait_until(lambda: all(run.state.records.steps.get(w) for w in range(2)), "the first messages")
+        if (
+            len(run.state.mode.model.server.state.timetable.round.turns) < 2
+        ):  # the other was late, and waits for this round
             next(ours)
             replica.model_state()
         next(ours)
@@ -223,7 +225,7 @@ def test_a_scheduler_does_not_make_a_worker_wait_for_its_reply(clock):
     assert run.process.paused
     for _ in loop:
         scheduler.step()
-    assert run.machine.dispatcher.notes.texts["scheduler 1"] == "1"
+    assert run.state.dispatcher.notes.texts["scheduler 1"] == "1"
     replica.leave()
 
 
@@ -324,7 +326,7 @@ def ruin_after_a_good_snapshot(run, is_ruinous=lambda: True):
     ruined = []
 
     def before_step(replica):
-        if run.machine.records.kept.standing > 1e-7:
+        if run.state.records.kept.standing > 1e-7:
             compute(replica, 0.003)  # snapshots go by the clock
         elif is_ruinous():
             ruined.append(True)
@@ -345,7 +347,7 @@ def test_a_run_that_collapses_says_so_and_keeps_its_best_model(clock, method):
     assert "training has collapsed" in trace.verdict
     assert "best-model.pt has the best snapshot's model" in trace.verdict
     assert error(run.folder / "best-model.pt") < 0.1 < 3 < error(run.folder / "model.pt")
-    assert snapshot.path_of(run.folder / "snapshots", run.machine.records.kept.best).exists()
+    assert snapshot.path_of(run.folder / "snapshots", run.state.records.kept.best).exists()
 
 
 def uphill(replica):
@@ -380,7 +382,7 @@ def test_a_loss_that_rises_on_purpose_fails_no_run(clock, method):
     replica.leave()
     run.join()
     assert [notice.what for notice in run.trace().notices] == ["rise", "rise"]
-    assert not run.server.verdict
+    assert not run.server.finalizer.verdict
 
 
 def test_going_back_is_undone_if_the_script_has_changed_its_loss(clock):
@@ -388,13 +390,13 @@ def test_going_back_is_undone_if_the_script_has_changed_its_loss(clock):
     replica, is_switched = make(run, 0, lr=0.02), False
     for _ in replica.epochs(1000):
         for x, y in replica.shard(DATA):
-            clock.wait_until(lambda: run.machine.change is None, "the host to change the model")
-            is_switched |= run.machine.records.kept.standing < 1e-4
+            clock.wait_until(lambda: run.state.run.change is None, "the host to change the model")
+            is_switched |= run.state.records.kept.standing < 1e-4
             error = (replica.model(x) - (1 + 2 * is_switched) * y).square().mean()
             error.backward()
             replica.step(error + 100 * is_switched)
             compute(replica, STEP)  # snapshots and rounds go by the clock
-        if run.machine.records.pilot.was_mistaken:
+        if run.state.records.pilot.was_mistaken:
             break
     replica.stop()
     replica.leave()
@@ -404,7 +406,7 @@ def test_going_back_is_undone_if_the_script_has_changed_its_loss(clock):
     assert ("goes back" in back.text, "has not helped" in undone.text) == (True, True)
     assert (type(back), type(undone)) == (ob.trace.Rollback, ob.trace.Undo)
     assert all(trace[k].loss < 100.01 for k in range(undone.gradients, len(trace)))
-    assert run.machine.admission.method.scale == 1
+    assert run.state.admission.method.scale == 1
     torch.testing.assert_close(
         torch.load(run.folder / "model.pt")["weight"][0], torch.tensor([3.0, -6.0, 1.5, 9.0]), atol=0.01, rtol=0
     )
@@ -420,16 +422,16 @@ def test_an_automatic_run_without_a_saved_model_raises_the_alarm_and_does_not_go
 
 def test_an_automatic_run_goes_back_to_its_best_model_with_a_smaller_rate(clock):
     run = clock.serve(RunConfig(beat=0.05, every=0.05))
-    before_step, ruined = ruin_after_a_good_snapshot(run, lambda: not run.machine.records.pilot.retreats)
+    before_step, ruined = ruin_after_a_good_snapshot(run, lambda: not run.state.records.pilot.rollbacks)
     after, earlier = [], set()
 
     def observed(replica):
-        if not run.machine.records.pilot.retreats:
+        if not run.state.records.pilot.rollbacks:
             earlier.add(replica.worker.joins)  # a worker that does not wait for replies learns of the change later
-        if replica.worker.joins not in earlier and replica.worker.joins == run.machine.joins[0]:
+        if replica.worker.joins not in earlier and replica.worker.joins == run.state.run.joins[0]:
             after.append(replica.model.weight.detach().clone())
-        elif run.machine.change is not None:
-            clock.wait_until(lambda: run.machine.change is None, "the host to go back")
+        elif run.state.run.change is not None:
+            clock.wait_until(lambda: run.state.run.change is None, "the host to go back")
         before_step(replica)
 
     together(run, lambda worker: train(make(run, worker, lr=0.01), 30, observed), 1)

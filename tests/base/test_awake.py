@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat._base import awake, wsl
+from offbeat._base import machine
 from tests.support.runs import wait_until
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
@@ -35,9 +35,9 @@ def test_a_program_holds_the_machine_awake_until_the_end(
     (tmp_path / program).write_text(FAKE.format(denied=denied, log=log))
     (tmp_path / program).chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
-    monkeypatch.setattr(awake, "SYSTEMD", tmp_path)
-    monkeypatch.setattr(awake, "sys", type("System", (), {"platform": platform}))
-    with awake.kept_awake():
+    monkeypatch.setattr(machine, "SYSTEMD", tmp_path)
+    monkeypatch.setattr(machine, "sys", type("System", (), {"platform": platform}))
+    with machine.kept_awake():
         assert wait_until(lambda: log.exists() and log.read_text(), "the request").startswith(asked)
         assert "released" not in log.read_text()
     wait_until(lambda: "released" in log.read_text(), "its end")
@@ -46,18 +46,18 @@ def test_a_program_holds_the_machine_awake_until_the_end(
 @pytest.mark.skipif(sys.platform != "linux", reason="it imitates WSL")
 @pytest.mark.parametrize("release", ["6.6.87.2-microsoft-standard-WSL2", "6.8.0-45-generic"])
 def test_only_in_wsl_the_user_is_told_that_the_machine_may_sleep(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(wsl.platform, "release", lambda: release)
-    assert ("cannot keep Windows awake" in awake.may_fall_asleep()) == ("WSL" in release)
+    monkeypatch.setattr(machine.platform, "release", lambda: release)
+    assert ("cannot keep Windows awake" in machine.may_fall_asleep()) == ("WSL" in release)
 
 
 @pytest.mark.skipif(sys.platform != "win32", reason="it asks Windows")
 def test_windows_is_told_that_the_system_is_required() -> None:
     def state() -> int:
         set_state = ctypes.windll.kernel32.SetThreadExecutionState
-        found = set_state(ctypes.c_uint32(awake.ES_CONTINUOUS))
+        found = set_state(ctypes.c_uint32(machine.ES_CONTINUOUS))
         set_state(found)
-        return found & awake.ES_SYSTEM_REQUIRED
+        return found & machine.ES_SYSTEM_REQUIRED
 
-    with awake.kept_awake():
+    with machine.kept_awake():
         assert state()
     assert not state()

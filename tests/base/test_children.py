@@ -11,8 +11,17 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from offbeat._base.children import KILLED, TERMINATED, Child
-from offbeat._base.stopping import MAX_UNKNOWN, VARIABLE, WORD, Request, Requests, follow_parent
+from offbeat._base.children import (
+    KILLED,
+    MAX_UNKNOWN,
+    TERMINATED,
+    VARIABLE,
+    WORD,
+    Child,
+    Request,
+    Requests,
+    follow_parent,
+)
 from tests.support.runs import is_alive, wait_until
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
@@ -22,7 +31,7 @@ import os, queue, signal, subprocess, sys, time
 from pathlib import Path
 from offbeat._base.children import Child
 from offbeat._base.files import replace_text
-from offbeat._base.stopping import follow_parent, terminate_self
+from offbeat._base.children import follow_parent, terminate_self
 def note(name, value): replace_text(Path(name), str(value))
 """
 FOLLOWS = """
@@ -169,7 +178,7 @@ def is_dropped(requests: Requests, sock: socket.socket) -> bool:
 
 @pytest.mark.parametrize("said", [b"", b"x" * 32], ids=["silent", "another word"])
 def test_another_program_does_not_pass_for_a_child(monkeypatch: pytest.MonkeyPatch, said: bytes) -> None:
-    monkeypatch.setattr("offbeat._base.stopping.CONNECT_TIMEOUT", 10_000.0 if said else 0.05)
+    monkeypatch.setattr("offbeat._base.children.CONNECT_TIMEOUT", 10_000.0 if said else 0.05)
     requests = Requests()
     with socket.create_connection(("127.0.0.1", int(requests.variables[VARIABLE]))) as other:
         other.sendall(said)
@@ -179,7 +188,7 @@ def test_another_program_does_not_pass_for_a_child(monkeypatch: pytest.MonkeyPat
 
 
 def test_silent_connections_are_limited_and_do_not_keep_a_child_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("offbeat._base.stopping.CONNECT_TIMEOUT", 10_000.0)
+    monkeypatch.setattr("offbeat._base.children.CONNECT_TIMEOUT", 10_000.0)
     requests, socks = Requests(), []
     for _ in range(MAX_UNKNOWN + 1):
         socks.append(socket.create_connection(("127.0.0.1", int(requests.variables[VARIABLE]))))

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from offbeat._base.cpus import IdleCpus, cpus, memory, memory_in_use
+from offbeat._base.machine import IdleCpus, cpus, memory, memory_in_use
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 
@@ -135,7 +135,7 @@ def test_without_a_count_of_running_threads_the_idle_time_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = SimpleNamespace(seconds=0.0, idle=1000.0)
-    monkeypatch.setattr("offbeat._base.cpus.time", SimpleNamespace(perf_counter=lambda: now.seconds))
+    monkeypatch.setattr("offbeat._base.machine.time", SimpleNamespace(perf_counter=lambda: now.seconds))
     monkeypatch.setattr(psutil, "cpu_times", lambda: now)
     available, seen = IdleCpus(tmp_path), []
     for idle in 0.0, 3.1, 0.0, 0.0, 8.0:

@@ -31,7 +31,7 @@ from offbeat.runtime.worker.host_link import HostLink
 from offbeat.storage import snapshot
 from offbeat.storage.checkpoint import Checkpoint
 from offbeat.storage.container import Damaged, head_size
-from offbeat.storage.migrations import added_moves, checkpoints, snapshots, traces
+from offbeat.storage.migrations import checkpoints, snapshots, traces
 from offbeat.trace import Note, Notice, Rollback, Undo, line
 from tests import ROOT
 from tests.project.promises import RELEASES
@@ -249,7 +249,7 @@ def test_a_snapshot_has_the_fields_of_its_number(host: str, tmp_path: Path) -> N
     stored = ROOT / "tests/releases/754b600/stored" / ("dana-zero" if host == "server" else "diloco")
     resumed = Host(RunConfig(), "", Path(shutil.copytree(stored, tmp_path / "run")), read, make_logger())
     assert resumed.resume()
-    resumed.machine.leases.open(0, Opening(0, 9, 5, ""))
+    resumed.state.dispatcher.opener.open(0, Opening(0, 9, 5, ""))
     resumed.close()
     content, known = snapshot.read(snapshot.list_snapshots(tmp_path / "run/snapshots")[0]), fields(formats.SNAPSHOT)
     assert set(content) == known[""] | known[host]
@@ -304,7 +304,7 @@ def test_an_automatic_run_of_format_4_resumes_with_its_agreement_and_a_gentle_ga
     renumber(snapshot.write(newest.parent, int(newest.stem), content), 4)
     resumed = Host(RunConfig(), "", run.folder, read, make_logger())
     assert resumed.resume()
-    state = resumed.machine.server.state
+    state = resumed.state.mode.model.server.state
     resumed.close()
     assert state.situation == ((0.3, 0, 0, 0, 0.25), 3, False)
     assert torch.equal(state.x, saved["x"])
@@ -317,7 +317,7 @@ def test_a_run_of_format_6_resumes_as_close_to_the_edge_of_stability_as_it_was(s
     saved = method.saved(method.init_server(torch.zeros(4096))) | {"swing": swing, "persistence": 0.1}
     del saved["strain"]
     saved["round"] |= {"is_probing": True, "codec": codec}
-    assert method.restored(added_moves.with_strain(saved)).situation.feedback.strain == pytest.approx(strain)
+    assert method.restored(snapshots.with_strain(saved)).situation.feedback.strain == pytest.approx(strain)
 
 
 def state_paths(tree: Any, path: str = "") -> list[str]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from offbeat._base import hash_seed
+from offbeat._base import seeds
 
 
 @pytest.mark.parametrize(
@@ -22,14 +22,14 @@ from offbeat._base import hash_seed
 def test_the_users_seed_comes_before_the_stored_one(tmp_path, monkeypatch, own, stored, is_resumed, seed):
     monkeypatch.setenv("PYTHONHASHSEED", own)
     if stored is not None:
-        (tmp_path / hash_seed.FILE).write_text(stored)
-    assert hash_seed.settle_seed(tmp_path, is_resumed) == seed
-    assert hash_seed.stored_seed(tmp_path) == seed
+        (tmp_path / seeds.HASH_FILE).write_text(stored)
+    assert seeds.settle_seed(tmp_path, is_resumed) == seed
+    assert seeds.stored_seed(tmp_path) == seed
 
 
 def test_a_run_is_not_resumed_with_another_seed(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "8")
-    (tmp_path / hash_seed.FILE).write_text("7")
+    (tmp_path / seeds.HASH_FILE).write_text("7")
     with pytest.raises(ValueError, match="is 8, and the run has begun with 7"):
-        hash_seed.settle_seed(tmp_path, True)
-    assert hash_seed.stored_seed(tmp_path) == "7"
+        seeds.settle_seed(tmp_path, True)
+    assert seeds.stored_seed(tmp_path) == "7"

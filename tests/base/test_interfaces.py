@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from offbeat._base import interfaces
+from offbeat._base import machine
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 
@@ -20,8 +20,8 @@ def addresses_of(monkeypatch: pytest.MonkeyPatch, listed: dict[str, str], tempor
 
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: {n: [*map(entry, text.split())] for n, text in listed.items()})
     monkeypatch.setattr(psutil, "net_if_stats", lambda: {n: SimpleNamespace(isup=n != "unplugged") for n in listed})
-    monkeypatch.setattr(interfaces, "_passing", lambda: set(map(ip_address, temporary.split())))
-    return interfaces.addresses()
+    monkeypatch.setattr(machine, "_passing", lambda: set(map(ip_address, temporary.split())))
+    return machine.addresses()
 
 
 def test_stable_addresses_come_first_and_then_global_ones(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +44,7 @@ def test_interfaces_that_lead_to_no_other_machine_are_left_out(monkeypatch: pyte
 
 
 def test_the_addresses_of_this_machine_can_be_listened_on() -> None:
-    for address in interfaces.addresses():
+    for address in machine.addresses():
         socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET).close()
 
 
@@ -54,4 +54,4 @@ def test_an_interface_that_does_not_tell_its_speed_hides_no_address(monkeypatch:
 
     addresses_of(monkeypatch, {"eth0": "192.0.2.10"})
     monkeypatch.setattr(psutil, "net_if_stats", refuse)
-    assert interfaces.addresses() == ["192.0.2.10"]
+    assert machine.addresses() == ["192.0.2.10"]

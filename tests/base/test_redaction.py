@@ -4,8 +4,15 @@ import logging
 
 import pytest
 
-from offbeat._base.log import WORKER, Lines, lines_to
-from offbeat._base.redaction import arguments_digest, without_secrets, without_values, without_values_of
+from offbeat._base.log import (
+    WORKER,
+    Lines,
+    arguments_digest,
+    lines_to,
+    without_secrets,
+    without_values,
+    without_values_of,
+)
 
 pytestmark = pytest.mark.quick
 

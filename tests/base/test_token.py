@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from offbeat._base.token import secret_in, users_token
+from offbeat._base.security import secret_in, users_token
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 has_modes = pytest.mark.skipif(sys.platform == "win32", reason="it reads the modes of files")

@@ -22,9 +22,9 @@ import offbeat.cli.run
 import offbeat.cli.simulate
 from offbeat import cli
 from offbeat.__main__ import main as entry_point
-from offbeat.cli.attach import _displayed
 from offbeat.cli.board import headline
-from offbeat.core.rates import rate_of
+from offbeat.cli.control import _displayed
+from offbeat.core.lr import lr_of
 from offbeat.core.values import parse
 from offbeat.experiment import Comparison, rerun
 from offbeat.names import load, method_of
@@ -90,7 +90,7 @@ def test_every_method_takes_a_rate_as_a_flag_and_in_parentheses() -> None:
     for cls in ob.methods.all_methods():
         text = f"{cls.name}(lr=0.123)"
         flagged: Any = cli.flags.parse(cli.simulate.Simulate, "simulate", ["--method", cls.name, "--lr", "0.123"])
-        assert rate_of(flagged.settings) == 0.123, cls.name
+        assert lr_of(flagged.settings) == 0.123, cls.name
         assert flagged.settings == method_of(text) == ob.Grid((text,), lr=0.5, momentum=None).lineup[text]
 
 

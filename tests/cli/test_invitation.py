@@ -66,7 +66,7 @@ def test_a_damaged_invitation_is_refused_and_not_repeated() -> None:
 def test_only_a_resumed_run_keeps_token_and_port_and_it_adds_new_addresses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("offbeat._base.interfaces.addresses", lambda: ["127.0.0.2"])
+    monkeypatch.setattr("offbeat._base.machine.addresses", lambda: ["127.0.0.2"])
     INVITATION.store(tmp_path)
     assert Invitation.new(None, 0, tmp_path) == Invitation(("127.0.0.2", *INVITATION.hosts), 7460, INVITATION.token)
     assert len({INVITATION.token, Invitation.new(None, 0).token, Invitation.new(None, 0).token}) == 3

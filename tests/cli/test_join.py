@@ -35,7 +35,7 @@ replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), lr=1e-
 print("this is worker", replica.id, "OFFBEAT_INVITATION" in os.environ)
 print("its hash seed is", os.environ["PYTHONHASHSEED"])
 if "--warn" in sys.argv:
-    replica.passes.request(Tell("DataLoader worker 0 is slow"))
+    replica.passes.host.request(Tell("DataLoader worker 0 is slow"))
 for epoch in replica.epochs(10):
     for _ in replica.steps(4):
         Gate().wait(replica.id, interrupted)

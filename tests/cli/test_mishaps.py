@@ -16,7 +16,7 @@ from offbeat.cli import display, main
 from offbeat.cli.ending import read_trace, write_results
 from offbeat.cli.program import import_variables
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.tracking import tensorboard
+from offbeat.tracking import builtin
 from tests import ROOT
 
 QUICK = ["--task", "quadratic", "--gradients", "40", "--workers", "2", "--out", "run"]
@@ -137,7 +137,7 @@ def test_a_name_is_no_formula_in_a_csv_file(name):
 def test_a_name_is_no_markup_in_a_table(capsys):
     display.out.print(display.table([":smile: [b]"], [["[red]a\x1b[2J:zap:\udcfc"]]))
     assert capsys.readouterr().out.split() == [":smile:", "[b]", "[red]a\\x1b[2J:zap:\\xfc"]
-    assert tensorboard._cell("a|`b`\n<i>") == "a&#124;&#96;b&#96;&#10;&#60;i&#62;"
+    assert builtin._cell("a|`b`\n<i>") == "a&#124;&#96;b&#96;&#10;&#60;i&#62;"
 
 
 def test_flags_are_read_in_a_program_that_has_imported_pydantic(capsys):

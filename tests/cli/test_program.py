@@ -10,7 +10,7 @@ import numpy
 import pytest
 import torch
 
-from offbeat._base import start_seed
+from offbeat._base import seeds
 from offbeat.cli import main
 from offbeat.cli.flags import parse
 from offbeat.cli.join import JoinCommand
@@ -87,14 +87,14 @@ if __name__ == "__main__":
 
 def test_a_program_begins_with_the_seed_of_its_run_and_its_pool_does_not(tmp_path: Path) -> None:
     (script := tmp_path / "draws.py").write_text(DRAWS)
-    seed = start_seed.settle(tmp_path)
-    variables = os.environ | trainer_variables({}) | {start_seed.VARIABLE: str(seed)}
+    seed = seeds.settle_start_seed(tmp_path)
+    variables = os.environ | trainer_variables({}) | {seeds.START_VARIABLE: str(seed)}
     output = subprocess.run([sys.executable, script], env=variables, capture_output=True, text=True, timeout=120)
     main, child = ([float(word) for word in line.split()] for line in output.stdout.splitlines())
     of_torch = float(torch.rand(1, generator=torch.Generator().manual_seed(seed)))
     assert main == [random.Random(seed).random(), numpy.random.RandomState(seed).rand(), of_torch]
     assert not set(main) & set(child)
-    assert start_seed.settle(tmp_path) == seed  # for a resume
+    assert seeds.settle_start_seed(tmp_path) == seed  # for a resume
 
 
 FINISHED = """

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from offbeat.cli.quoting import for_all_shells, for_powershell, for_sh
+from offbeat.cli.display import for_all_shells, for_powershell, for_sh
 
 SHARED = [
     ["--lr", "0.1", "--layers=64,128", "model.depth=3", "-v", "-0.5"],

@@ -10,8 +10,8 @@ from typing import BinaryIO, TextIO
 import pytest
 
 from offbeat._base.log import SERVER, Lines, lines_to
-from offbeat.cli import unblocked
-from offbeat.cli.unblocked import unblocked_output
+from offbeat.cli import display
+from offbeat.cli.display import unblocked_output
 from tests.support.runs import wait_until
 from tests.support.terminals import Terminal
 
@@ -29,8 +29,8 @@ def test_lines_wait_while_nothing_reads_them(pipe: Pipe, monkeypatch: pytest.Mon
     """They are far more than a pipe holds. The newest are written in order, and the others are counted."""
     reader, writer = pipe
     monkeypatch.setattr(sys, "stderr", writer)
-    monkeypatch.setattr(unblocked, "WAITING", 100)
-    monkeypatch.setattr(unblocked, "PATIENCE", 120.0)
+    monkeypatch.setattr(display, "WAITING", 100)
+    monkeypatch.setattr(display, "PATIENCE", 120.0)
     with ThreadPoolExecutor(1) as pool:
         with unblocked_output(), lines_to(Lines("%(message)s")):
             for number in range(1000):
@@ -46,7 +46,7 @@ def test_lines_wait_while_nothing_reads_them(pipe: Pipe, monkeypatch: pytest.Mon
 
 def test_a_process_ends_although_its_output_is_blocked(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", pipe[1])
-    monkeypatch.setattr(unblocked, "PATIENCE", 0.01)
+    monkeypatch.setattr(display, "PATIENCE", 0.01)
     with unblocked_output():
         print("." * (1 << 21), file=sys.stderr)
     assert sys.stderr is pipe[1]

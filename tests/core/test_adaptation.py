@@ -30,9 +30,9 @@ def test_one_worker_keeps_the_recipe(method, kind):
 
 
 def test_a_gain_rises_over_the_first_steps_of_each_worker():
-    assert [adapted(ob.GEM(), 4, "adaptive", step).rate for step in (0, 150, 300, 900)] == [1, 2, 3, 3]
-    assert [adapted(ob.AllReduce(), 4, "momentum", step).rate for step in (0, 150, 300)] == [1, 1.5, 2]
-    assert adapted(ob.DanaZero(), 8, "plain", 0).rate == 0.5
+    assert [adapted(ob.GEM(), 4, "adaptive", step).lr_factor for step in (0, 150, 300, 900)] == [1, 2, 3, 3]
+    assert [adapted(ob.AllReduce(), 4, "momentum", step).lr_factor for step in (0, 150, 300)] == [1, 1.5, 2]
+    assert adapted(ob.DanaZero(), 8, "plain", 0).lr_factor == 0.5
 
 
 @pytest.mark.parametrize(

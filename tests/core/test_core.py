@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import lr_scheduler as schedulers
 
 import offbeat as ob
-from offbeat.core.rates import Dial
+from offbeat.core.lr import Dial
 from offbeat.core.schedule import rate
 from offbeat.core.seeds import derive
 from offbeat.core.values import parse, refuse, unknown

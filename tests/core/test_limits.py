@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 import offbeat as ob
-from offbeat.core.limits import LIMITS, OTHER_LIMIT, limit_of
+from offbeat.core.values import LIMITS, OTHER_LIMIT, limit_of
 from offbeat.methods.added_moves.timetable import Row
 from offbeat.names import names
 from tests import ROOT

@@ -115,7 +115,7 @@ def test_only_the_first_change_of_the_rate_makes_a_new_handler() -> None:
     steps: list[Tensor] = []
     for rate in (None, 0.25, [0.1, 0.125], None):
         before = server.x()
-        server.set_rate(rate)
+        server.set_lr(rate)
         server.visit(0, torch.ones_like(X0))
         steps.append(before - server.x())
     assert torch.allclose(torch.stack(steps), torch.tensor([0.5, 0.25, 0.125, 0.5]).double()[:, None], atol=1e-12)
@@ -126,11 +126,11 @@ def test_only_the_first_change_of_the_rate_makes_a_new_handler() -> None:
 def test_a_rate_that_is_not_a_number_is_refused(rate: Any) -> None:
     server = ParameterServer.start(ob.methods.ASGD(0.5), X0)
     with pytest.raises(ValueError, match=r"^the learning rate .*: must be a number, at least 0$"):
-        server.set_rate(rate)
+        server.set_lr(rate)
     assert server.dial is None
     scheduled = ParameterServer.start(ob.methods.ASGD(0.1 * ob.Warmup(5)), X0)
-    with pytest.raises(ValueError, match=r"^the rate 0\.1: the rate of ASGD\(.*\) is a schedule of its own$"):
-        scheduled.set_rate(0.1)
+    with pytest.raises(ValueError, match=r"^the learning rate 0\.1: that of ASGD\(.*\) is a schedule of its own$"):
+        scheduled.set_lr(0.1)
 
 
 @pytest.mark.parametrize("size", [5, 3 * (1 << 17) + 1], ids=["small", "blocks"])

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.core.groups import Settings, with_settings
+from offbeat.core.descent import Settings, with_settings
 from offbeat.core.server import ParameterServer
 from offbeat.core.server_optimizer import server_rule, with_server_rule
 from offbeat.core.tree import leaves
@@ -174,7 +174,7 @@ REFUSED = [
     (ob.EASGD(0.1), torch.optim.Adam, "EASGD has its own update rule at the workers.*LocalSGD"),
     (ob.DanaGA(0.3), torch.optim.Adam, "DanaGA has lr = 0.3, and Adam has 0.001: remove the method"),
     (ob.DanaGA(momentum=0.5), torch.optim.Adam, "DanaGA has momentum = 0.5, and Adam has 0.9"),
-    (ob.DanaGA(), torch.optim.RMSprop, "RMSprop is code.*LocalSGD"),
+    (ob.DanaGA(), torch.optim.RMSprop, "RMSprop is not supported.*LocalSGD"),
     (ob.DanaGA(), lambda p: torch.optim.Adam(p, amsgrad=True), "amsgrad = True.*LocalSGD"),
     (ob.DanaGA(), lambda p: torch.optim.Adam(list(p)[1:]), r"no parameter for 0.weight \(6, 64\)"),
 ]

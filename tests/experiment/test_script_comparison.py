@@ -10,11 +10,17 @@ import pytest
 from offbeat.cli import display, main
 from offbeat.cli.compare import _show_best
 from offbeat.experiment import Cell, Comparison, Key
-from offbeat.experiment.crossing import seconds_at
 from offbeat.experiment.scores import Score
-from offbeat.experiment.script_comparison import EVALUATE_MORE, KEEPS_BEST, NO_FASTER, TOO_FEW, ScriptComparison
+from offbeat.experiment.script_comparison import (
+    EVALUATE_MORE,
+    KEEPS_BEST,
+    NO_FASTER,
+    TOO_FEW,
+    ScriptComparison,
+    seconds_at,
+)
 from offbeat.experiment.script_run import UserProgram
-from offbeat.report import page, script_pictures
+from offbeat.report import comparison_pictures, page
 from offbeat.trace import Event, Trace
 
 pytestmark = pytest.mark.quick
@@ -147,7 +153,7 @@ def test_a_run_that_the_watchdog_has_failed_is_called_diverged():
 
 
 def test_a_refusal_has_its_first_words_in_the_row_and_all_below_the_table():
-    message = "train.py is refused: gem cannot take Adadelta: Adadelta is code. Take another method"
+    message = "train.py is refused: gem cannot take Adadelta: Adadelta is not supported. Take another method"
     comparison = comparison_of(replace(cell_of("gem", [math.nan]), failure="Refused", message=message))
     assert lines_of(comparison)[1][""] == "refused: cannot take Adadelta"
     assert comparison.explanations() == [f"gem, 4 workers, seed 0: {message}"]
@@ -219,7 +225,7 @@ def test_the_folder_gets_sheets_in_which_no_text_is_a_formula_and_pictures_with_
 
 
 def test_the_curve_of_32_workers_is_as_wide_as_that_of_one():
-    figure = script_pictures.drawings_of(comparison_of(cell_of("gem", LONE, 25.0, workers=32)))["score"][1]()
+    figure = comparison_pictures.script_drawings(comparison_of(cell_of("gem", LONE, 25.0, workers=32)))["score"][1]()
     axes = figure.axes[0]
     place = axes.transData + axes.transAxes.inverted()
     for line in axes.lines[:2]:

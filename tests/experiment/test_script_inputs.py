@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.experiment.script_inputs import INPUTS, Inputs
+from offbeat.experiment.script_files import INPUTS, Inputs
 from offbeat.overlay.simulated.view import MANY
 from tests.overlay.test_runs import begin, inside
 
@@ -48,7 +48,7 @@ def test_a_change_counts_if_a_run_would_notice_it(facts, tmp_path, edited, chang
 
 @pytest.mark.parametrize("is_large", [False, True])
 def test_only_a_large_file_is_judged_by_its_times(facts, tmp_path, monkeypatch, is_large):
-    monkeypatch.setattr("offbeat.experiment.script_inputs.SMALL", 2 if is_large else 3)
+    monkeypatch.setattr("offbeat.experiment.script_files.SMALL", 2 if is_large else 3)
     Inputs.read(tmp_path / "out").add(facts, time.time())
     shutil.copyfile("old", "copy")
     os.utime("copy", (0, 0))

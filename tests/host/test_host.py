@@ -26,7 +26,7 @@ from offbeat.entry import enter
 from offbeat.host import ending, persistence
 from offbeat.host.host import Host
 from offbeat.parameter_server.worker import Worker
-from offbeat.peers.host.coordinator import CoordinatorMachine
+from offbeat.peers.host.coordinator import CoordinatorMode
 from offbeat.peers.host.peer_models import PeerModels
 from offbeat.run_folder import trace_writer
 from offbeat.run_folder.trace_writer import TraceWriter, gradients_after, intact_length
@@ -232,10 +232,10 @@ def test_a_run_resumes_after_a_full_disk(serve: Serve, disk: Disk) -> None:
     run = serve(config())
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     step(worker, 4)
-    assert run.server.save()
+    assert run.server.persistence.save()
     disk.full = True
     step(worker, 4)
-    assert not run.server.save()
+    assert not run.server.persistence.save()
     with run.server.archive.writing:  # nothing more is written, as after SIGKILL
         run.server.archive.trace.close()
     files = {path: path.read_bytes() for path in run.folder.rglob("*") if path.is_file()}
@@ -274,7 +274,7 @@ def test_training_continues_while_the_disk_does_not_respond(
         with run.server.archive.writing:  # so that the snapshot has these steps to write
             step(worker, 3)
             monkeypatch.setattr(DiskFile, "write", blocking_write)
-            return bool(run.server.save())
+            return bool(run.server.persistence.save())
 
     with ThreadPoolExecutor(1) as pool:
         saved = pool.submit(save_after_steps)
@@ -378,7 +378,7 @@ def test_the_trace_is_synced_before_the_snapshot_that_refers_to_it(
         fsync(fd)
 
     monkeypatch.setattr(os, "fsync", sync)
-    assert run.server.save()
+    assert run.server.persistence.save()
     length = snapshot.newest(run.folder / "snapshots", make_logger())[1]["trace"]  # type: ignore[index]
     assert synced[0] == ((run.folder / "trace.jsonl").stat().st_ino, length)
     worker.leave(done=True)
@@ -407,7 +407,7 @@ def test_a_run_continues_if_its_model_cannot_be_evaluated(serve: Serve) -> None:
     for problem in ("TaskOfMine()", "Cifar10()"):
         run = serve(config(20), folder=problem, evaluations=10, parse=_without_data)
         worker = connect_worker(run.rendezvous(0), PROBLEM)
-        run.machine.admission.problem = problem
+        run.state.admission.problem = problem
         train(worker, PROBLEM)
         run.join()
         assert run.succeeded
@@ -425,9 +425,9 @@ def test_an_evaluation_delays_neither_snapshots_nor_the_end(serve: Serve) -> Non
     problem = Slow()
     run = serve(config(1000, every=0.05), evaluations=1000, parse=lambda text: problem if text == "Slow()" else SGD)
     worker = connect_worker(run.rendezvous(0), PROBLEM)
-    run.machine.admission.problem = "Slow()"
+    run.state.admission.problem = "Slow()"
     step(worker, 3)
-    worker.use(worker.draw())
+    worker.book.begin(worker.draw())
     step(worker, 1)
     assert problem.begun.wait(60)
     archive = run.server.archive
@@ -447,7 +447,7 @@ def test_the_model_is_evaluated_during_the_run_and_at_its_end(serve: Serve) -> N
     run = serve(config(40), evaluations=4)
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     for _ in range(20):
-        worker.use(worker.draw())
+        worker.book.begin(worker.draw())
         step(worker, 1)
     wait_until(lambda: run.trace().evaluations, "an evaluation")
     train(worker, PROBLEM)
@@ -557,7 +557,7 @@ def test_a_failed_thread_of_the_host_ends_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The log has the traceback, and `Host.failure` the reason."""
-    monkeypatch.setattr(CoordinatorMachine, "_log_long_waits", lambda *about: 1 / 0)
+    monkeypatch.setattr(CoordinatorMode, "_log_long_waits", lambda *about: 1 / 0)
     run = start_run(ob.methods.AllReduce(ob.SGD(0.1)), 1, None)
     run.start_worker(0, lambda driver: None)
     join_thread(run.threads[0])
@@ -574,7 +574,7 @@ def test_an_error_in_the_middle_of_an_event_ends_the_host_without_a_snapshot_of_
     worker = enter(run.rendezvous(0, patience=0.0), PROBLEM.x0(), method, {}, ob.names.read, make_logger())
     step(worker, 2)
     wait_until(lambda: snapshot.list_snapshots(run.folder / "snapshots"), "the snapshot of the run's start")
-    assert run.server.save()
+    assert run.server.persistence.save()
     saved = snapshot.list_snapshots(run.folder / "snapshots")
     monkeypatch.setattr("offbeat.runtime.protocol.hosting.records.Records.add_leases", lambda *arguments: 1 / 0)
     with pytest.raises(ob.LinkLost):
@@ -658,7 +658,7 @@ def test_a_snapshot_omits_the_state_of_workers(serve: Serve) -> None:
     workers = [connect_worker(run.rendezvous(k), PROBLEM) for k in range(3)]
     for worker in workers:
         step(worker, 2)
-    assert run.server.save()
+    assert run.server.persistence.save()
     content = snapshot.newest(run.folder / "snapshots", make_logger())[1]  # type: ignore[index]
     assert content["members"] == [0, 1, 2]
     assert sum(t.numel() for t in content["state"] if t.dim()) == 2 * PROBLEM.d
@@ -713,7 +713,7 @@ def test_a_large_snapshot_waits_a_while_for_the_last_one_when_the_work_is_done(
     monkeypatch.setattr(persistence, "ENDING_FACTOR", 1e30)
     monkeypatch.setattr(persistence, "SHORTEST", 600.0)
     run = serve(RunConfig(ob.ASGD(), workers=2, beat=0.05))
-    monkeypatch.setattr(type(run.machine), "is_done", property(lambda state: bool(state.lifecycle.finished)))
+    monkeypatch.setattr(type(run.state), "is_done", property(lambda state: bool(state.lifecycle.finished)))
     first, second = (connect_worker(run.rendezvous(worker), PROBLEM) for worker in range(2))
     step(first)
     first.leave(done=True)

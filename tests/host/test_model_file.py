@@ -29,8 +29,8 @@ from transformers import core_model_loading as loading
 
 import offbeat as ob
 from offbeat.names import read
-from offbeat.run_folder import safetensors_files, spool
-from offbeat.run_folder.export import export, loading_calls
+from offbeat.run_folder import model_file
+from offbeat.run_folder.export import CODES, export, loading_calls, write_tensors
 from offbeat.run_folder.model_file import unite_files, write_model
 from offbeat.run_folder.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
@@ -39,9 +39,8 @@ from offbeat.runtime.protocol.wire.frames import Hello
 from offbeat.runtime.worker.describe import describe, module_hello
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.storage.migrations import snapshots
-from offbeat.storage.migrations.context import RunContext
-from offbeat.tensors.conversions import Conversion, StridedView
-from offbeat.tensors.description import ModelDescription, StateEntry
+from offbeat.storage.migrations.snapshots import RunContext
+from offbeat.tensors.description import Conversion, ModelDescription, StateEntry, StridedView
 from offbeat.tensors.model_state import Changed, ModelState
 from tests.support.runs import Processes, make_logger
 from tests.support.small import vector
@@ -55,8 +54,8 @@ TOKENS = torch.arange(12).view(2, 6)
 def _where(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each test runs twice: as for a small model, and as for one that is read in many blocks and kept in a file."""
     if request.param == "spooled":
-        monkeypatch.setattr(spool, "IN_MEMORY", 0)
-        monkeypatch.setattr(spool, "AT_ONCE", 50)
+        monkeypatch.setattr(model_file, "IN_MEMORY", 0)
+        monkeypatch.setattr(model_file, "AT_ONCE", 50)
 
 
 def llama(tied: bool = True) -> Any:
@@ -89,7 +88,7 @@ def hello_of(model: nn.Module, shard: tuple[int, int] = (0, 1), whole: bool = Fa
 
 
 def admitted(hello: Hello, method: ob.Method | None = None) -> Admission:
-    admission = Admission(RunConfig(method or ob.ASGD(), shard=hello.shard), read, ob.ServerMethod)
+    admission = Admission(RunConfig(method or ob.ASGD(), shard=hello.shard), read)
     admission.agree(hello)
     return admission
 
@@ -137,8 +136,8 @@ def test_each_tensor_of_a_module_is_written_in_its_own_dtype(tmp_path: Path) -> 
 
 
 def test_the_format_is_that_of_the_library_for_every_dtype(tmp_path: Path) -> None:
-    tensors = {f"é {d}": torch.arange(1.0, 4).to(d) for d in reversed(safetensors_files.CODES)}
-    loaded = load_file(safetensors_files.write_tensors(tmp_path, "all", tensors))
+    tensors = {f"é {d}": torch.arange(1.0, 4).to(d) for d in reversed(CODES)}
+    loaded = load_file(write_tensors(tmp_path, "all", tensors))
     assert {n: (t.dtype, t.tolist()) for n, t in loaded.items()} == {
         n: (t.dtype, t.tolist()) for n, t in tensors.items()
     }
@@ -168,34 +167,34 @@ def test_the_vector_is_read_once_and_in_blocks(tmp_path: Path) -> None:
     x: Any = Lazy(trained(model := llama()))
     write_model(tmp_path, x, admitted(hello_of(model)), state_of(model), make_logger())
     assert sum(x.reads) == len(x)
-    assert max(x.reads) <= spool.AT_ONCE
+    assert max(x.reads) <= model_file.AT_ONCE
     assert_loads(tmp_path, model)
 
 
 def test_a_large_model_is_put_together_outside_the_memory_of_the_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spool, "IN_MEMORY", 1000)
-    monkeypatch.setattr(spool, "AT_ONCE", 1000)
+    monkeypatch.setattr(model_file, "IN_MEMORY", 1000)
+    monkeypatch.setattr(model_file, "AT_ONCE", 1000)
     x = torch.randn(40 * mmap.PAGESIZE)
-    halves = spool.split(spool.all_of([x]), [len(x) // 2] * 2)
-    plans = {name: spool.Planned((len(x) // 2,), x.dtype, half) for name, half in zip("ab", halves, strict=True)}
+    halves = model_file.split(model_file.all_of([x]), [len(x) // 2] * 2)
+    plans = {name: model_file.Planned((len(x) // 2,), x.dtype, half) for name, half in zip("ab", halves, strict=True)}
     with torch.profiler.profile(profile_memory=True, acc_events=True) as profile:
-        tensors = spool.assemble(plans, tmp_path)
+        tensors = model_file.assemble(plans, tmp_path)
     assert max(event.cpu_memory_usage for event in profile.events()) == 4 * 1000
     assert torch.equal(torch.cat([*tensors.values()]), x)
     assert files(tmp_path) == []
 
 
 def test_a_full_disk_leaves_the_earlier_file_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = safetensors_files.write_tensors(tmp_path, "model", {"a": torch.ones(3)})
+    path = write_tensors(tmp_path, "model", {"a": torch.ones(3)})
 
     def full(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(OSError, match="No space"):
-        safetensors_files.write_tensors(tmp_path, "model", {"a": torch.zeros(3)})
+        write_tensors(tmp_path, "model", {"a": torch.zeros(3)})
     assert files(tmp_path) == ["model.safetensors"]
     assert load_file(path)["a"].tolist() == [1, 1, 1]
 
@@ -316,7 +315,7 @@ def test_a_model_with_its_own_code_has_that_in_its_folder(tmp_path: Path, monkey
     ours.mkdir()
     for name, text in OWN_CODE.items():
         (hub / name).write_text(text)
-    safetensors_files.write_tensors(hub, "model", {"layer.weight": torch.eye(2)})
+    write_tensors(hub, "model", {"layer.weight": torch.eye(2)})
     try:
         model = AutoModel.from_pretrained(hub, trust_remote_code=True)
         assert f"load with from_pretrained('{ours}', trust_remote_code=True)" in write(ours, model)
@@ -333,7 +332,7 @@ def test_a_model_with_its_own_code_has_that_in_its_folder(tmp_path: Path, monkey
 def test_shards_have_an_index_and_replace_earlier_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model, counts = llama(), []
     for limit in 10**6, 3000, 9000, 10**6:
-        monkeypatch.setattr(safetensors_files, "SHARD", limit)
+        monkeypatch.setattr("offbeat.run_folder.export.SHARD", limit)
         write(tmp_path, model)
         assert_loads(tmp_path, model)
         shards = [load_file(path) for path in tmp_path.glob("*.safetensors")]
@@ -542,7 +541,7 @@ def test_a_description_of_files_that_cannot_be_written_is_refused(description: M
 
 def test_a_snapshot_keeps_the_description_and_a_worker_completes_an_earlier_one() -> None:
     first = admitted(hello := hello_of(converted_by("chunk")))
-    content, resumed = first.state_dict(), Admission(RunConfig(), read, ob.ServerMethod)
+    content, resumed = first.state_dict(), Admission(RunConfig(), read)
     resumed.load_state_dict(content, "the snapshot")
     assert resumed.description == first.description
     del content["description"]

@@ -19,7 +19,7 @@ from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.tensors.model_state import ModelState
 from tests.support.cases import matrix_except
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 
 M = ob.methods
 RULE = ob.SGD(0.01)
@@ -190,7 +190,7 @@ def test_a_worker_whose_totals_do_not_arrive_does_not_block_the_others(mishap: s
 def test_the_last_message_of_a_worker_that_leaves_is_served_without_its_totals() -> None:
     host = hosts_of_halves(torch.zeros(8), 1)[0]
     host.send(0, f.Push(0, 1, None), Form.of(torch.ones(4)).pack(torch.ones(4)))
-    torch.testing.assert_close(host.machine.x(), torch.full((4,), -0.1))
+    torch.testing.assert_close(host.state.mode.model.x(), torch.full((4,), -0.1))
 
 
 @pytest.mark.parametrize("method", [ob.ASGD(), ob.DecoupledDiLoCo(fragments=3, fragmentation=ob.Balanced())])

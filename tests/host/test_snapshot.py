@@ -120,14 +120,14 @@ def test_the_trace_of_a_resumed_run_replays_to_its_model(
     run = serve(config(with_short_rounds(cls), None))
     with ThreadPoolExecutor(1) as pool:
         work = pool.submit(run_workers, [run.rendezvous(i) for i in range(3)], PROBLEM, SPEEDS, 24, False)
-        wait_until(lambda: sum(run.machine.records.steps.values()) >= 24, "the first gradients")
-        assert run.server.save()
+        wait_until(lambda: sum(run.state.records.steps.values()) >= 24, "the first gradients")
+        assert run.server.persistence.save()
         saved = snapshot.newest(run.folder / "snapshots", make_logger())
-        wait_until(lambda: sum(run.machine.records.steps.values()) >= 40, "more gradients")
+        wait_until(lambda: sum(run.state.records.steps.values()) >= 40, "more gradients")
         with run.server.archive.writing, run.server.lock:
             run.server.recorder.flush()
             copy_as_after_crash(run, tmp_path / "again")
-            done = sum(run.machine.records.steps.values())
+            done = sum(run.state.records.steps.values())
         work.result(60)
     run.stop()
     resumed = serve(config(with_short_rounds(cls), None), folder="again", resume=True)
@@ -151,8 +151,8 @@ def test_a_server_resumes_from_the_snapshot_before_a_damaged_one(serve: Serve, t
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     for count in range(20):
         if count in (10, 15):
-            run.server.save()
-        worker.use(worker.draw())
+            run.server.persistence.save()
+        worker.book.begin(worker.draw())
         worker.step(PROBLEM.grad(worker.x, 0, count)[0], 0.0)
     with run.server.archive.writing:
         copy_as_after_crash(run, tmp_path / "again")
@@ -164,7 +164,7 @@ def test_a_server_resumes_from_the_snapshot_before_a_damaged_one(serve: Serve, t
     assert any("000000000001.snapshot at 10 steps" in line for line in resumed.log_lines)
     run_workers([resumed.rendezvous(i) for i in range(3)], PROBLEM)
     wait_for_end(resumed)
-    assert len(resumed.trace()) == resumed.machine.leases.used == 60
+    assert len(resumed.trace()) == resumed.state.leases.used == 60
     assert same(replay(resumed.trace(), SGD, PROBLEM).x, resumed.x())
 
 
@@ -238,4 +238,4 @@ def test_a_trace_without_a_snapshot_shows_that_gradients_are_lost(
     (tmp_path / "run").mkdir()
     if has_trace:
         (tmp_path / "run/trace.jsonl").touch()
-    assert serve(RunConfig(ob.methods.ASGD()), resume=True).server.machine.resumed == has_trace
+    assert serve(RunConfig(ob.methods.ASGD()), resume=True).server.state.run.resumed == has_trace

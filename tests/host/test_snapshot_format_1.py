@@ -13,12 +13,13 @@ from offbeat.core.server import ParameterServer
 from offbeat.core.tree import leaves
 from offbeat.host.host import Host
 from offbeat.names import read
+from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Opening
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.storage import snapshot
 from offbeat.storage.migrations import snapshots
-from offbeat.storage.migrations.context import RunContext
+from offbeat.storage.migrations.snapshots import RunContext
 from tests import ROOT
 from tests.support.runs import ServerThread, connect_worker, make_logger
 
@@ -42,8 +43,8 @@ def test_a_host_has_the_stored_model_and_changes_no_snapshot(name: str, tmp_path
     assert host.resume(restarted=True)
     assert host.x().equal(snapshot.vector(run / "model.pt"))
     assert host.state.admission.seed == (0 if name.startswith("task") else 3)
-    assert host.machine.gradients == len(ob.Trace.read(run / "trace.jsonl")) > 0
-    assert all(host.save() for _ in range(4))
+    assert host.state.gradients == len(ob.Trace.read(run / "trace.jsonl")) > 0
+    assert all(host.persistence.save() for _ in range(4))
     host.close()
     assert max(before).read_bytes() == before[max(before)]
     assert len(snapshot.list_snapshots(run / "snapshots")) == 4
@@ -60,9 +61,9 @@ def test_a_snapshot_is_migrated_once(tmp_path: Path) -> None:
 def test_the_first_worker_tells_the_layout_that_a_task_has_not_stored(tmp_path: Path) -> None:
     folder = Path(shutil.copytree(STORED / "task-dana-zero", tmp_path / "run"))
     run = ServerThread(RunConfig(gradients=30), folder, resume=True, restarted=True)
-    assert run.machine.snapshot()["layout"] is None
+    assert run.state.metadata()["layout"] is None
     connect_worker(run.rendezvous(0), ob.tasks.Quadratic()).leave(done=False)
-    assert [name for name, _ in run.machine.snapshot()["layout"]] == ["x"]
+    assert [name for name, _ in run.state.metadata()["layout"]] == ["x"]
     run.stop()
 
 
@@ -82,13 +83,13 @@ def test_the_workers_of_an_interrupted_run_are_taken_out_of_its_state(method: ob
 
 def test_an_interrupted_pass_goes_on_with_the_minibatches_that_were_not_used() -> None:
     first, leases = Leases(), Leases()
-    first.load(present(stored("nag-asgd", tickets=[11, 8], returned=[9, 10, 3]))["leases"])
-    leases.load(first.state())  # also after a second interruption
+    first.load_state_dict(present(stored("nag-asgd", tickets=[11, 8], returned=[9, 10, 3]))["leases"])
+    leases.load_state_dict(first.state_dict())  # also after a second interruption
     leases.join(0)
     taken = []
     for number in range(4):
-        leases.open(0, Opening(COUNTED, number, 4, "an order"))
-        taken.append([lease.minibatch for lease in leases.take(0, 9).leases])
+        PassOpener(leases).open(0, Opening(COUNTED, number, 4, "an order"))
+        taken.append([lease.minibatch for lease in LeaseGranter(leases).take(0, 9).leases])
         leases.use(0, leases.held_by(0))
     assert taken == [[3], [], [1, 2, 3], [0, 1, 2, 3]]
     assert (leases.used, leases.passes) == (16, {})

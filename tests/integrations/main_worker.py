@@ -19,4 +19,4 @@ def begin_and_go(run: Any, model: nn.Module, loader: Any, accumulate: int, stop:
 
 def let_overtake(run: Any) -> None:
     """Let the workers that have joined leave the main one behind, as when its script has hung for an hour."""
-    run.machine.dispatcher.lead_limit.may_hold = False
+    run.state.dispatcher.lead_limit.may_hold = False

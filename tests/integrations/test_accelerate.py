@@ -156,7 +156,7 @@ def test_a_checkpoint_of_the_last_step_leaves_nothing_to_train(serve: Serve, tmp
     whole = script(tmp_path, serve(config()), steps=12)
     again = script(tmp_path, run := serve(config(), folder="again"), steps=12, resume=12)
     run.join()
-    assert (again.steps, again.weights, run.machine.finished) == ([], whole.weights, {0})
+    assert (again.steps, again.weights, run.state.lifecycle.finished) == ([], whole.weights, {0})
 
 
 def test_a_checkpoint_without_a_step_asks_for_it(tmp_path) -> None:
@@ -346,7 +346,7 @@ def test_a_script_that_stops_early_while_it_catches_up_does_not_stop_the_run(clo
     run, accelerator, _ = resumed_by_range(clock, tmp_path, patience=1)
     with pytest.raises(ValueError, match=r"ended its training in epoch 0, .* accelerator\.epochs"):
         accelerator.end_training()
-    assert not run.machine.leases.stopped
+    assert not run.state.leases.stopped
     accelerator.replica.leave(done=False)
 
 
@@ -491,7 +491,7 @@ def test_a_loss_that_is_never_finite_under_a_scaler_uses_no_minibatch(
     monkeypatch.setitem(globals(), "loss_of", lambda model, x: model(x).sum() * math.nan)
     with pytest.raises(ob.Diverged):
         script(tmp_path, run := clock.serve(config(SERVER, 2)), steps=20, scaler=True, optimizers=optimizers > 1)
-    assert run.machine.leases.used == 0
+    assert run.state.leases.used == 0
 
 
 def prepared(run, size=1, **loaders):
@@ -548,7 +548,7 @@ def test_each_shuffled_loader_is_shared_and_a_look_at_a_minibatch_costs_none(ser
         step(x)
     accelerator.end_training()
     run.join()
-    assert accelerator.global_step == run.machine.leases.used == 32
+    assert accelerator.global_step == run.state.leases.used == 32
     assert len(list(valid)) == 22
     assert len(copy.deepcopy(accelerator._optimizers[0]).param_groups) == 1
 

@@ -21,7 +21,7 @@ import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
 from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
-from offbeat.runtime.protocol.accounts.pass_record import Pass
+from offbeat.runtime.protocol.accounts.pass_table import Pass
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go, let_overtake
 from tests.support.cases import matrix_except
@@ -247,7 +247,7 @@ def test_a_late_worker_continues_where_the_run_is(serve: Serve, tmp_path: Path) 
     second.train()
     run.join()
     assert second.state.global_step == 4 * 13
-    assert len(run.trace()) == run.server.machine.leases.expected == 4 * 13
+    assert len(run.trace()) == run.server.state.leases.expected == 4 * 13
     rates = [event.extra["lr"] for event in run.trace()]
     assert rates[3:] == sorted(rates[3:], reverse=True), "the learning rate rises after the warm-up"
     assert len(set(rates)) > 48
@@ -453,7 +453,7 @@ def test_logs_and_checkpoints_are_those_of_the_run(serve: Serve, tmp_path: Path)
         steps = Steps(expect_library_loop(other), loader, 0, 1, PassPlan(stop=22))
         for step in islice(steps, 13):
             model(**step.all[0])["loss"].backward()
-            other.worker.report.work.append((7.0, 0.0))
+            other.worker.reporter.report.work.append((7.0, 0.0))
             other.step(100.0)
         steps.close()
         other.leave()
@@ -508,7 +508,7 @@ def test_a_new_run_trains_what_a_slow_worker_held_at_the_checkpoint(serve: Serve
     first = distribute(trainer(tmp_path, callbacks=[At(16, interrupt)], **args), rendezvous=run.rendezvous(0))
     with pytest.raises(KeyboardInterrupt):
         first.train()
-    lacking = len(run.machine.leases.held_by(1))
+    lacking = len(run.state.leases.held_by(1))
     held.close()
     for replica in slow, first.replica:
         replica.leave(done=False)
@@ -544,7 +544,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
         time.sleep(0.02)
 
     def begin() -> None:
-        watch_steps(optimizer := ours.replica._binding.given, lambda: record(optimizer))
+        watch_steps(optimizer := ours.replica._manager.binding.given, lambda: record(optimizer))
         begun.set()
 
     ours = distribute(
@@ -555,7 +555,7 @@ def test_without_a_method_moves_are_added_and_the_schedule_runs_once(serve: Serv
         ours.train()
         helped.result()
     run.join()
-    assert run.machine.admission.method == ob.AddedMoves()
+    assert run.state.admission.method == ob.AddedMoves()
     assert max(factors) > 1
     assert len(factors) + 1 < len(run.trace()) == ours.state.global_step == 8 * 13
     assert ours.lr_scheduler.get_last_lr()[0] < 0.002

@@ -15,7 +15,7 @@ import offbeat as ob
 from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
 from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
-from offbeat.runtime.protocol.accounts.note_table import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
+from offbeat.runtime.protocol.accounts.notes import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock, VirtualRun
 
@@ -139,7 +139,7 @@ def test_a_run_of_an_earlier_release_keeps_its_checkpoints(clock: Clock, tmp_pat
     for path in out.glob(f"*/{module.RUN}"):
         path.unlink()
     os.utime(out / "checkpoint-7" / module.STATE, ns=(1000, 1000))
-    notes = run.machine.dispatcher.notes.texts
+    notes = run.state.dispatcher.notes.texts
     for name in IDENTITY.key, TRAINER_START.key, TRAINER_PROGRESS.key:
         del notes[name]
     notes[EARLIER_CHECKPOINTS.key] = "1000"
@@ -259,7 +259,7 @@ def test_a_resume_takes_the_programs_learning_rate_at_all_workers(clock: Clock, 
 
 @pytest.mark.parametrize("name", [IDENTITY.key, TRAINER_START.key, TRAINER_PROGRESS.key])
 def test_a_note_that_offbeat_has_not_written_is_refused(clock: Clock, tmp_path: Path, name: str) -> None:
-    (run := clock.serve(CONFIG)).machine.dispatcher.notes.texts[name] = '"../../planted"'
+    (run := clock.serve(CONFIG)).state.dispatcher.notes.texts[name] = '"../../planted"'
     with pytest.raises(ValueError, match=r"which offbeat has not drawn|a note that offbeat has not written"):
         worker(run, tmp_path / "out").train()
 
@@ -291,7 +291,7 @@ def test_a_card_that_gives_nan_under_a_scaler_uses_no_minibatch(clock: Clock, tm
         guest.replica.leave(done=False)
 
     clock.together(host.train, fail)
-    assert [event.worker for event in run.trace()].count(0) == run.machine.leases.used == 40
+    assert [event.worker for event in run.trace()].count(0) == run.state.leases.used == 40
 
 
 @pytest.mark.parametrize("is_launched", [False, True], ids=["alone", "launched"])
@@ -356,6 +356,6 @@ def test_a_guest_takes_the_steps_and_the_schedule_of_worker_0(
     host = worker(run, tmp_path / "host", callbacks=paces[:1], max_steps=20, **args)
     guest = worker(run, tmp_path / "guest", 1, callbacks=paces[1:], max_steps=steps, **args)
     clock.together(guest.train, host.train)
-    assert (run.machine.gradients, host.state.global_step, guest.state.global_step) == (20, 20, 20)
+    assert (run.state.gradients, host.state.global_step, guest.state.global_step) == (20, 20, 20)
     assert paces[1].rates == {k: pytest.approx(0.01 * (21 - k) / 20) for k in paces[1].rates} != {}
     assert any(f"its max_steps is {steps}, and that of worker 0 is 20" in text for text in run.notices())

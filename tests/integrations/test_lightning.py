@@ -311,7 +311,7 @@ def test_a_late_worker_continues_where_the_run_is(serve: Serve, tmp_path: Path) 
     second_trainer = make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(1)), **options)
     second_trainer.fit(second, loader(), loader(10))
     run.join()
-    assert len(run.trace()) == run.server.machine.leases.expected == 4 * 13
+    assert len(run.trace()) == run.server.state.leases.expected == 4 * 13
     assert second_trainer.current_epoch == 4
     assert not second_trainer.is_global_zero
     assert len(second.validated) == 3, "a worker other than 0 validates one minibatch in each epoch"
@@ -401,7 +401,7 @@ def test_only_worker_0_steps_a_plateau_scheduler_and_the_run_gets_its_rate(
     make_trainer(tmp_path, strategy, max_epochs=4).fit(module, loader(4), loader(4))
     factors = [rate / module.rates[0] for rate in module.rates[::2]]
     assert factors == ([1, 1, 0.5, 0.25] if worker == 0 else [1] * 4)
-    assert worker or run.machine.dispatcher.shared_rates.rates == (module.rates[-1],)
+    assert worker or run.state.dispatcher.shared_lrs.lrs == (module.rates[-1],)
 
 
 def test_a_worker_without_worker_0s_disk_tests_the_final_model_and_says_so(
@@ -489,7 +489,7 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
 
     class Record(Callback):  # type: ignore[misc]
         def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-            optimizer = trainer.strategy.replica._binding.given
+            optimizer = trainer.strategy.replica._manager.binding.given
             self.rate = optimizer.param_groups[0]["lr"]
             if not begun.is_set():
                 watch_steps(optimizer, lambda: rates.append(optimizer.param_groups[0]["lr"] / self.rate))
@@ -503,7 +503,7 @@ def test_without_a_method_moves_are_added(serve: Serve, tmp_path: Path) -> None:
         trainer.fit(module, loader(), loader(2))
         helped.result()
     run.join()
-    assert run.machine.admission.method == ob.AddedMoves()
+    assert run.state.admission.method == ob.AddedMoves()
     assert max(rates) > 1
     assert len(rates) < len(run.trace()) == 100
     torch.testing.assert_close(dict(module.state_dict()), torch.load(run.folder / "model.pt"), rtol=0, atol=0)
@@ -575,7 +575,7 @@ def test_a_note_cannot_make_a_trainer_write_or_delete_in_another_folder(clock: C
     path, score, callback = str(victim), {"tensor": -1.0}, trainer.checkpoint_callback
     state = callback.state_dict() | {"dirpath": str(victim.parent), "best_k_models": {path: score}, "kth_value": score}
     state |= {"best_model_path": path, "kth_best_model_path": path, "best_model_score": score}
-    run.machine.dispatcher.notes.texts["callbacks"] = json.dumps({callback.state_key: state})
+    run.state.dispatcher.notes.texts["callbacks"] = json.dumps({callback.state_key: state})
     trainer.fit(Module(), loader(), loader())
     assert list(victim.parent.iterdir()) == [victim]
     assert Path(callback.best_model_path).parent == tmp_path / "out"
@@ -590,7 +590,7 @@ def test_a_loss_that_is_never_finite_under_a_scaler_uses_no_minibatch(clock: Clo
     plugin = MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu"))
     with pytest.raises(ob.Diverged):
         make_trainer(tmp_path, OffbeatStrategy(rendezvous=run.rendezvous(0)), plugins=[plugin]).fit(Spoilt(), loader())
-    assert run.machine.leases.used == 0
+    assert run.state.leases.used == 0
 
 
 def test_a_search_is_left_to_a_script_alone(serve: Serve, tmp_path: Path) -> None:

@@ -130,7 +130,7 @@ def test_grpo_is_refused_in_a_run_that_would_share_its_steps(models, clock: Cloc
     run = clock.serve(RunConfig(has_invitation=True))
     with pytest.raises(RunRefused, match=r"GRPOTrainer generates the data .* --share-steps never"):
         distribute(trainer_of("GRPO", models, tmp_path), rendezvous=run.rendezvous(0)).train()
-    assert not run.machine.gradients
+    assert not run.state.gradients
 
 
 @pytest.mark.parametrize(("worker", "is_guest", "evaluates"), [(0, False, True), (1, False, False), (1, True, True)])

@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import offbeat as ob
-from offbeat.core.compression import Malformed, decoded, encoded
-from offbeat.core.sketch import sketch
+from offbeat.core.compression import Malformed, decoded, encoded, sketch
 from offbeat.kernels import compiler, fusion
 from offbeat.kernels.vector import Vector, dense, evaluate, measure
 from offbeat.methods.added_moves.codecs import FOUR_BITS, TERNARY, decode, encode

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat._base.cpus import IdleCpus
+from offbeat._base.machine import IdleCpus
 from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, dense
 from offbeat.runtime.protocol.wire.form import Form
@@ -77,7 +77,7 @@ def test_a_parcel_keeps_its_order():
 @pytest.mark.parametrize(("allowed", "running", "idle"), [(8, 1, 8), (8, 4, 5), (8, 20, 1), (2, 4, 2)])
 def test_only_idle_cores_are_used(allowed, running, idle, tmp_path, monkeypatch):
     monkeypatch.setattr("os.cpu_count", lambda: 8)
-    monkeypatch.setattr("offbeat._base.cpus.cpus", lambda root: allowed)
+    monkeypatch.setattr("offbeat._base.machine.cpus", lambda root: allowed)
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/loadavg").write_text(f"9.00 9.00 9.00 {running}/131 13467\n")
     assert IdleCpus(tmp_path)() == idle

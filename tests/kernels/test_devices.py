@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from offbeat._base import wsl
+from offbeat._base import machine
 from offbeat.core.tree import finite
 from offbeat.kernels import devices
 from offbeat.kernels.batch import export
@@ -177,8 +177,8 @@ def refused_pins(monkeypatch):
 
     monkeypatch.delenv("OFFBEAT_PIN_MEMORY", raising=False)
     monkeypatch.setattr(devices, "_pinning", cache(devices._Pinning))
-    monkeypatch.setattr(wsl, "sys", SimpleNamespace(platform="linux"))
-    monkeypatch.setattr(wsl, "platform", SimpleNamespace(release=lambda: "6.8.0-generic"))
+    monkeypatch.setattr(machine, "sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr(machine, "platform", SimpleNamespace(release=lambda: "6.8.0-generic"))
     monkeypatch.setattr(torch.fake, "is_available", lambda: True)
     monkeypatch.setattr(torch, "empty", refusing)
     return sizes
@@ -197,7 +197,7 @@ def test_ordinary_memory_takes_the_place_of_pinned_memory_that_is_refused(refuse
 )
 def test_nothing_is_pinned_in_wsl_unless_a_variable_says_otherwise(release, variable, pins, refused_pins, monkeypatch):
     monkeypatch.setenv("OFFBEAT_PIN_MEMORY", variable)
-    wsl.platform.release = lambda: release
+    machine.platform.release = lambda: release
     devices.pinned(4, torch.float32, DEVICE)
     assert bool(refused_pins) is pins
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from offbeat.kernels import blocks, compiler, pages
-from offbeat.kernels.direct import Direct
+from offbeat.kernels.home import Direct
 
 
 def direct(tensors, dtype=torch.float32):

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from offbeat.kernels.rounding import rounded
+from offbeat.kernels.encoding import rounded
 from offbeat.kernels.vector import Vector, dense
 
 NARROW = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

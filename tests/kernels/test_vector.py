@@ -17,7 +17,7 @@ from offbeat.kernels import pages
 from offbeat.kernels.home import Home
 from offbeat.kernels.vector import Vector, dense, evaluate, evaluating
 from offbeat.kernels.visits import transaction
-from offbeat.model.block_parameters import BlockParameters
+from offbeat.model.parameters import BlockParameters
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire import framing
 from offbeat.runtime.protocol.wire.form import Form

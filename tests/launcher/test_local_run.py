@@ -21,9 +21,8 @@ from offbeat._base.log import Lines, lines_to
 from offbeat.errors import LinkLost
 from offbeat.launcher.folder import FolderInUse, FolderLock, check_shards, choose, claim, holds_run
 from offbeat.launcher.hosting import host
-from offbeat.launcher.keeper import keep
 from offbeat.launcher.local_run import LocalRun, without_report
-from offbeat.launcher.processes import LogFile
+from offbeat.launcher.processes import LogFile, keep
 from offbeat.launcher.supervisor import RunOutcome, Supervisor
 from offbeat.runtime.jobs import Job
 from offbeat.runtime.rendezvous import Rendezvous
@@ -529,7 +528,7 @@ def test_the_host_of_a_job_imports_the_users_modules(processes: Processes) -> No
 
 KEPT = """
 import os, queue, signal, sys
-from offbeat._base.stopping import follow_parent
+from offbeat._base.children import follow_parent
 open("starts", "a").write(".")
 if os.path.getsize("starts") < 3:
     sys.exit(5)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.host.notice_board import KEPT, NoticeBoard
+from offbeat.host.recording import KEPT, NoticeBoard
 from offbeat.launcher.local_run import LATE, LocalRun
 from offbeat.launcher.processes import LogFile
 from offbeat.run_folder.archive import Archive

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.launcher.store import STARTED, RemoteFolder
+from offbeat.launcher.copies import STARTED, RemoteFolder
 
 pytest.importorskip("fsspec")
 

@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.core.lr import with_lr
 from offbeat.core.master import Correction
 from offbeat.core.problem import UNNAMED
-from offbeat.core.rates import with_rate
 from offbeat.core.schedule import Constant
 from offbeat.core.values import parse
 from tests.support.bowl import Bowl
@@ -86,7 +86,7 @@ def test_every_method_and_part_is_a_value(cls: type) -> None:
 
 @each_method
 def test_the_repr_has_every_hyper_parameter(cls: type[ob.Method]) -> None:
-    method = with_rate(cls(), 0.123 * ob.Warmup(7))
+    method = with_lr(cls(), 0.123 * ob.Warmup(7))
     assert parse(repr(method), CONSTRUCTORS) == method
     assert method == cls() or "0.123" in repr(method)
 
@@ -198,7 +198,7 @@ def test_no_method_is_a_bundle_of_flags(cls: type) -> None:
 @each_method
 @pytest.mark.further
 def test_a_run_has_the_same_bits_each_time_and_others_with_another_seed(cls: type[ob.Method]) -> None:
-    a, b, other = (simulate(with_rate(cls(), 0.01), gradients=100, seed=seed) for seed in (3, 3, 4))
+    a, b, other = (simulate(with_lr(cls(), 0.01), gradients=100, seed=seed) for seed in (3, 3, 4))
     assert torch.equal(a.x, b.x)
     assert a.trace == b.trace
     assert a.seconds == b.seconds
@@ -213,14 +213,14 @@ def test_a_run_has_the_same_bits_each_time_and_others_with_another_seed(cls: typ
 @pytest.mark.further
 def test_every_method_converges(cls: type[ob.Method]) -> None:
     """With four uneven workers on a noisy convex problem, the loss falls below a tenth of its first value."""
-    run = simulate(with_rate(cls(), 0.02), gradients=800)
+    run = simulate(with_lr(cls(), 0.02), gradients=800)
     assert run.figures["loss"] < 0.1 * BOWL.evaluate(BOWL.x0())["loss"]
 
 
 @pytest.mark.parametrize(("cls", "dtype"), matrix_pairs(METHODS, [torch.float32, torch.float64]))
 def test_the_parameters_keep_their_dtype_under_a_schedule(cls: type[ob.Method], dtype: torch.dtype) -> None:
     """The rate is 0 at first, as in the warm-up of many scripts."""
-    method = with_rate(cls(), ob.Sequence(Constant(0.0), 5, 0.01 * ob.Warmup(30) * ob.Cosine(200, floor=0.1)))
+    method = with_lr(cls(), ob.Sequence(Constant(0.0), 5, 0.01 * ob.Warmup(30) * ob.Cosine(200, floor=0.1)))
     run = ob.simulate(method, Bowl(dtype=dtype), ob.Cluster(4), gradients=100)
     assert run.x.dtype == dtype
     assert run.x.shape == BOWL.x0().shape
@@ -229,7 +229,7 @@ def test_the_parameters_keep_their_dtype_under_a_schedule(cls: type[ob.Method], 
 
 @each_method
 def test_a_schedule_changes_the_result(cls: type[ob.Method]) -> None:
-    steady, falling = (with_rate(cls(), lr) for lr in (0.01, 0.01 * ob.Cosine(200)))
+    steady, falling = (with_lr(cls(), lr) for lr in (0.01, 0.01 * ob.Cosine(200)))
     if steady != falling:
         assert not torch.equal(simulate(steady, gradients=80).x, simulate(falling, gradients=80).x)
 
@@ -239,7 +239,7 @@ def test_a_schedule_changes_the_result(cls: type[ob.Method]) -> None:
 def test_workers_may_join_leave_and_crash(cls: type[ob.Method]) -> None:
     """The run takes all its gradients, and ends with a lower loss than at its start."""
     events = (ob.Join(3, 5.5), ob.Leave(1, 10.0), ob.Crash(0, 20.0), ob.Join(0, 30.0), ob.Crash(2, 40.0))
-    run = simulate(with_rate(cls(), 0.01), cluster=ob.Cluster(3, ob.Gamma(cv=0.3), events))
+    run = simulate(with_lr(cls(), 0.01), cluster=ob.Cluster(3, ob.Gamma(cv=0.3), events))
     assert bool(torch.isfinite(run.x).all())
     assert run.figures["loss"] < BOWL.evaluate(BOWL.x0())["loss"]
     assert sorted(i.what for i in run.trace.incidents) == ["crashed", "crashed", "joined", "joined", "left"]
@@ -318,7 +318,7 @@ def test_handlers_are_pure_in_a_run_in_which_workers_join_and_leave(cls: type[ob
     seen: list[set[str]] = []
     events = (ob.Join(3, 3.5), ob.Leave(1, 6.0), ob.Crash(0, 7.0))
     cluster = ob.Cluster(3, ob.Gamma(cv=0.3), events)
-    method = with_rate(cls(), 0.01 * ob.Warmup(5))
+    method = with_lr(cls(), 0.01 * ob.Warmup(5))
     run = simulate(checked(method, seen), cluster=cluster, gradients=40)
     assert [len(shapes) for shapes in seen] == [1] * len(seen)
     assert torch.equal(run.x, simulate(method, cluster=cluster, gradients=40).x)
@@ -335,7 +335,7 @@ SETTINGS = {
 def test_server_handlers_are_pure_and_keep_the_shapes_of_states(cls: type[ob.ServerMethod], setting: str) -> None:
     """Also when workers leave and join."""
     dtype, lr = SETTINGS[setting]
-    method, bowl = with_rate(cls(), lr), Bowl(dtype=dtype)
+    method, bowl = with_lr(cls(), lr), Bowl(dtype=dtype)
     x0 = bowl.x0()
     s = pure(method.init_server, x0)
     own_states, workers, first, visits, shapes = {}, {}, set(), set(), (shape(s), None, None)
@@ -376,6 +376,6 @@ def test_server_handlers_are_pure_and_keep_the_shapes_of_states(cls: type[ob.Ser
 def test_the_result_of_one_worker_does_not_depend_on_the_seed(cls: type[ob.ServerMethod]) -> None:
     """With one worker there is no random order: the seed changes only the times."""
     cluster = ob.Cluster(1, ob.Gamma(cv=0.3))
-    a, b = (simulate(with_rate(cls(), 0.01), cluster=cluster, gradients=50, seed=seed) for seed in (1, 2))
+    a, b = (simulate(with_lr(cls(), 0.01), cluster=cluster, gradients=50, seed=seed) for seed in (1, 2))
     assert torch.equal(a.x, b.x)
     assert a.seconds != b.seconds

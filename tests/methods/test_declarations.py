@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
+from offbeat.core.lr import with_rule
 from offbeat.core.periodic import PeriodicMethod
-from offbeat.core.rates import with_rule
 from offbeat.replica.optim.user_rule import _passes_gradient, takes_rule
 
 m = ob.methods

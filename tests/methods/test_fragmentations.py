@@ -24,7 +24,7 @@ from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 from tests.support.runs import make_logger
 from tests.support.virtual_runs import Clock, train_task
 
@@ -147,7 +147,7 @@ def test_engines_move_only_the_bytes_of_a_fragment(clock: Clock) -> None:
     run = clock.serve(RunConfig(method, None, 2, beat=0.05, transport="tcp"))
     workers = [enter(run.rendezvous(k), LAYERS.x0(), None, task_hello(LAYERS), read, make_logger()) for k in range(2)]
     for worker in workers * 18:
-        worker.node.count_of(LAYERS, worker.node.step)
+        worker.node.count_tokens_of(LAYERS, worker.node.step)
         worker.step(LAYERS.grad(worker.x, worker.terms.worker, worker.node.step)[0], 0.0)
     for worker in workers:
         worker.leave(done=True)

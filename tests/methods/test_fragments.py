@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.core.merge import Merge
+from offbeat.core.fragments import Merge
 from offbeat.core.server import ParameterServer
 from offbeat.methods import ClippedMean, DecoupledDiLoCo, DiLoCo, Radial, StreamingDiLoCo, TrimmedMean, WeightedMean
 from offbeat.runtime.protocol.config import RunConfig
@@ -18,7 +18,7 @@ from offbeat.runtime.worker.driver import Driver
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_pairs
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 from tests.support.runs import connect_worker
 from tests.support.virtual_runs import Clock, VirtualRun
 
@@ -352,17 +352,17 @@ def test_a_refused_gradient_does_not_delay_other_learners() -> None:
     nodes = []
     for link in "ab":
         harness.join(link, x)
-        first = harness.machine.sessions[len(nodes)].forms.first_reply
+        first = harness.state.sessions[len(nodes)].forms.first_reply
         nodes.append(method.init(first.unpack(harness.expect(link, f.Reply)[1])))
 
     def push(worker: int, seconds: float, by: float) -> None:
         harness.now = seconds
         message = method.push(method.local(nodes[worker], torch.full((2,), by, dtype=torch.float64)))
-        harness.send("ab"[worker], f.Push(0, 1), harness.machine.sessions[worker].forms.push[0].pack(message))
+        harness.send("ab"[worker], f.Push(0, 1), harness.state.sessions[worker].forms.push[0].pack(message))
 
     push(0, 10.0, 1.0)
     assert not harness.sent["a"]
-    assert harness.machine.deadline < 20
+    assert harness.state.deadline < 20
     push(1, 20.0, float("nan"))
     assert "not finite" in harness.refusal("b").reason
     harness.expect("a", f.Reply)
@@ -410,7 +410,7 @@ def test_a_real_learner_has_the_minibatches_to_train_on_without_a_reply(clock: C
     for worker, steps in (first, 2), (second, 2), (first, 2 + overlap + 4), (second, 2), (first, 3):
         worker.master()  # waits for the last reply
         for _ in range(steps):
-            worker.use(worker.draw())
+            worker.book.begin(worker.draw())
             take_step(worker)
     trace = end_run(run, second, first)
     assert [event.step for event in trace if event.extra["overdue"] == 1][:5] == list(range(3 + overlap, 8 + overlap))

@@ -41,12 +41,12 @@ def test_a_worker_can_step_while_the_server_is_busy(clock: Clock) -> None:
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     for _ in range(20):
         g, loss = PROBLEM.grad(worker.x, 0, worker.node.step)
-        before = run.machine.server.version
+        before = run.state.mode.model.server.version
         run.process.pause(1.0)
         worker.step(g, float(loss))
         assert run.process.paused
-        assert run.machine.server.version == before
-        clock.wait_until(lambda before=before: run.machine.server.version == before + 1, "the visit")
+        assert run.state.mode.model.server.version == before
+        clock.wait_until(lambda before=before: run.state.mode.model.server.version == before + 1, "the visit")
     worker.leave(done=True)
     clock.wait_until(run.server.over, "the end")
     run.stop()

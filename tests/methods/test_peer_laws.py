@@ -61,7 +61,7 @@ from offbeat.methods import (
     SyncPushGossip,
 )
 from offbeat.simulator.simulation import Simulation
-from offbeat.storage.migrations.methods import texts_of
+from offbeat.storage.migrations.unnumbered import texts_of
 from tests.support.bowl import differ, same
 
 pytestmark = pytest.mark.sweep

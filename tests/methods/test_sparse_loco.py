@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import offbeat as ob
 from offbeat.core import compression
 from offbeat.core.compression import Codec, Malformed, decoded, encoded, encoded_size
-from offbeat.core.merge import Merge
+from offbeat.core.fragments import Merge
 from offbeat.core.server import NotFinite, ParameterServer
 from offbeat.core.tree import leaves
 from offbeat.kernels.vector import Vector, dense

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 import offbeat as ob
-from offbeat.core.rates import with_rate
+from offbeat.core.lr import with_lr
 from offbeat.core.schedule import Schedule
 from offbeat.core.server import ParameterServer
 from offbeat.names import read
@@ -37,7 +37,7 @@ class Listed(Schedule):
 class Trajectory:
     def __init__(self, name: str) -> None:
         self.header, *self.visits = map(json.loads, (FOLDER / f"{name}.jsonl").read_text("utf-8").splitlines())
-        self.method = with_rate(read(self.header["method"]), Listed(tuple(visit["lr"] for visit in self.visits)))
+        self.method = with_lr(read(self.header["method"]), Listed(tuple(visit["lr"] for visit in self.visits)))
         self.replies = vector([visit["reply"] for visit in self.visits])
 
     def replies_of(self, method: ob.Method) -> Tensor:

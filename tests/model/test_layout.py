@@ -141,7 +141,7 @@ def test_a_model_with_many_tensors_can_be_trained_with_a_server(serve: Callable[
     run = serve(RunConfig(SGD, 5, 1))
     train(worker_with_layout(run, 0, MANY), PROBLEM)
     run.join()
-    assert len(run.machine.admission.layout) == len(MANY)
+    assert len(run.state.admission.layout) == len(MANY)
 
 
 def test_a_model_with_many_tensors_can_be_trained_by_peers(
@@ -153,7 +153,7 @@ def test_a_model_with_many_tensors_can_be_trained_by_peers(
     run.start_worker(0, lambda driver: train(driver, QUADRATIC))
     _, trace = run.wait()
     assert len(trace) == 5
-    assert len(run.host.machine.admission.layout) == len(MANY)
+    assert len(run.host.state.admission.layout) == len(MANY)
 
 
 def test_a_peer_reports_many_operations_in_parts(start_run: Callable[..., Run]) -> None:  # noqa: F811
@@ -163,7 +163,7 @@ def test_a_peer_reports_many_operations_in_parts(start_run: Callable[..., Run]) 
     def busy(driver: Any) -> None:
         with driver.network.locked():
             for k in range(42_000):
-                driver.machine._log_operation("met", k, "by a peer whose name and message have as many bytes")
+                driver.protocol.uplink.log_operation("met", k, "by a peer whose name and message have as many bytes")
         train(driver, QUADRATIC)
 
     run.start_worker(0, busy)

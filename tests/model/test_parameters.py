@@ -10,8 +10,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
-from offbeat.model.block_parameters import COLUMNS, fingerprint
-from offbeat.model.parameters import Parameters
+from offbeat.model.parameters import COLUMNS, Parameters, fingerprint
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from offbeat.model import vitals
-from offbeat.model.witness import Witness
+from offbeat.model.vitals import Witness
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
 

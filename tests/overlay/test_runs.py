@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from offbeat.experiment.script_files import RunFiles, open_channels
-from offbeat.overlay.simulated import landlock, view
+from offbeat.overlay.simulated import guard, view
 from offbeat.overlay.simulated.calls import RunCalls
 from offbeat.overlay.simulated.guard import Guard
 from offbeat.overlay.simulated.journal import Fact
@@ -290,7 +290,7 @@ def test_another_program_runs_unless_it_would_bypass_the_overlay(begin, tmp_path
 
 
 def test_a_change_that_the_system_cannot_deny_is_found_afterwards(begin, monkeypatch):
-    monkeypatch.setattr(landlock, "landlock_version", lambda: 0)
+    monkeypatch.setattr(guard, "landlock_version", lambda: 0)
     with inside(run := begin()):
         append("data/a")
     assert not run.refusal()
@@ -415,7 +415,7 @@ def test_a_write_beside_the_overlay_is_refused_even_if_the_script_goes_on(begin)
     assert Path("old").read_text() == "old"
 
 
-@pytest.mark.skipif(not landlock.version(), reason="this system cannot deny a write")
+@pytest.mark.skipif(not guard.landlock_version(), reason="this system cannot deny a write")
 def test_native_code_cannot_write_to_the_users_files(begin):
     text = "import ctypes, os, tempfile; create = ctypes.CDLL(None).creat\n"
     done = python(begin(), text + "print(create(b'old', 0), create(os.fsencode(tempfile.mktemp()), 0o600) > 0)")

@@ -5,8 +5,8 @@ import torch
 
 import offbeat as ob
 from offbeat.core.membership import Membership, membership
-from offbeat.peers.host.averages import Averages, KnownPeer
-from tests.support.peer_machines import World
+from offbeat.peers.host.coordinator import Averages, KnownPeer
+from tests.support.peer_world import World
 
 pytestmark = pytest.mark.quick
 
@@ -122,14 +122,14 @@ def test_all_peers_end_with_the_same_average(last: int) -> None:
     other.step()
     world.run_until(lambda: first.may_leave, lambda peer: None)
     first.leave(True)
-    x = first.machine.node.state.inner.x
+    x = first.protocol.node.state.inner.x
     world.run_until(
-        lambda: not other.machine.delivery.alive or other.machine.delivery.status(first.worker) == "done",
+        lambda: not other.protocol.delivery.alive or other.protocol.delivery.status(first.worker) == "done",
         lambda peer: None,
     )
     for end in world.connection_ends:
         end.delayed = False
     world.run_until(lambda: other.may_leave, lambda peer: None)
-    assert torch.equal(other.machine.node.state.inner.x, x)
+    assert torch.equal(other.protocol.node.state.inner.x, x)
     other.leave(True)
     world.run_until(lambda: not world.peers)

@@ -10,7 +10,7 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.fields import Endpoint
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Splice, Unsplice
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 
 pytestmark = pytest.mark.quick
 
@@ -35,7 +35,7 @@ def request(host: HostHarness, link: str, frame: f.Frame) -> None:
 
 def ask(host: HostHarness, link: str = "caller", failure: str = "") -> None:
     """Peer 0 calls peer 1."""
-    request(host, link, f.AskRelay(0, "p0", 1, host.machine.sessions[1].incarnation, failure))
+    request(host, link, f.AskRelay(0, "p0", 1, host.state.sessions[1].incarnation, failure))
 
 
 def calls(host: HostHarness, link: Any = None) -> list[f.Call]:
@@ -106,7 +106,7 @@ def test_a_call_ends_with_any_of_its_connections(host: HostHarness, link: str) -
     ask(host)
     host.disconnect(link)
     assert "caller" not in host.open_links
-    assert not host.machine.calls.waiting
+    assert not host.state.calls.waiting
 
 
 def test_a_second_call_replaces_the_first(host: HostHarness) -> None:

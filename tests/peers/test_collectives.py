@@ -79,7 +79,7 @@ def test_groups_are_formed_again_when_members_leave_and_join(
     wait_until(lambda: run.errors or sums.count(2) >= 2, "an average without the first member")
     run.start_worker(0, stay)
     x, trace = run.wait()
-    assert (run.host.machine.leases.used, set(sums), warnings(run)) == (200, {2, 3}, [])
+    assert (run.host.state.leases.used, set(sums), warnings(run)) == (200, {2, 3}, [])
     assert same(x, ob.rerun(trace).x)
 
 
@@ -92,7 +92,7 @@ def test_a_member_that_is_lost_inside_an_all_reduce_holds_up_no_other(
     def lose_the_last(backend: Backend, group: Any, data: Tensor, timeout: timedelta) -> None:
         if group.rank() == 2 and len(sums) > 9 and once.acquire(blocking=False):
             cut_connection(drivers[2])
-            wait_until(lambda: run.host.machine.leases.used > 60, "steps of the others")
+            wait_until(lambda: run.host.state.leases.used > 60, "steps of the others")
         else:
             summed(backend, group, data, timeout)
 

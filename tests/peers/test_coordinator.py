@@ -19,7 +19,7 @@ from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Received
 from offbeat.runtime.protocol.wire.form import Form
-from tests.support.peer_machines import NOTHING, TIMEOUT, X0, End, Peer, World
+from tests.support.peer_world import NOTHING, TIMEOUT, X0, End, Peer, World
 
 pytestmark = pytest.mark.quick
 
@@ -72,7 +72,7 @@ def test_the_run_begins_when_all_workers_have_joined(kind: str) -> None:
         world.start(worker)
         world.run_until(lambda: not world.next_events() or len(world.peers) == 3)
     world.run_until(lambda: all(peer.computes for peer in world.peers.values()), keep_computing)
-    assert set(world.coordinator.membership.participants) == {0, 1, 2}
+    assert set(world.coordinator.mode.membership.participants) == {0, 1, 2}
     assert world.now == 0.0
 
 
@@ -85,7 +85,7 @@ def test_the_run_begins_at_the_deadline_without_missing_workers(kind: str) -> No
     assert {peer.state for peer in world.coordinator.sessions.values()} == {State.FOUNDING}
     world.run_until(lambda: all(peer.computes for peer in world.peers.values()), keep_computing)
     assert world.now == TIMEOUT
-    assert set(world.coordinator.membership.participants) == {0, 1}
+    assert set(world.coordinator.mode.membership.participants) == {0, 1}
 
 
 @each_kind
@@ -99,7 +99,7 @@ def test_workers_that_crash_before_the_first_round_are_not_waited_for(kind: str)
     world.start(2)
     world.run_until(lambda: world.peers[2].computes)
     assert world.now == TIMEOUT
-    assert set(world.coordinator.membership.participants) == {2}
+    assert set(world.coordinator.mode.membership.participants) == {2}
 
 
 # ---------------------------------------------------------------- newcomers
@@ -110,7 +110,7 @@ def test_a_newcomer_begins_to_train(kind: str) -> None:
     world = begun_run(kind, 2)
     world.start(5)
     world.run_until(lambda: 5 in world.coordinator.sessions and world.coordinator.sessions[5].state == State.TRAINING)
-    assert set(world.coordinator.membership.participants) == {0, 1, 5}
+    assert set(world.coordinator.mode.membership.participants) == {0, 1, 5}
 
 
 @each_kind
@@ -188,17 +188,17 @@ def test_a_peer_whose_loop_has_ended_stays_until_all_loops_have(kind: str) -> No
     first, second = world.peers[0], world.peers[1]
     world.run_until(lambda: first.may_leave)
     first.leave(True)
-    world.run_until(lambda: 0 in world.coordinator.finished)
+    world.run_until(lambda: 0 in world.coordinator.lifecycle.finished)
     assert world.saves == 2  # the start, and this
     world.run_until(lambda: second.steps > 9)
     assert world.coordinator.sessions[0].state == State.DONE
-    assert [(n.info.worker, n.info.status) for n in second.machine.delivery.alive.values()] == [(0, "done")]
+    assert [(n.info.worker, n.info.status) for n in second.protocol.delivery.alive.values()] == [(0, "done")]
     assert not world.coordinator.over
     world.run_until(lambda: second.may_leave)
     second.leave(True)
     world.run_until(lambda: not world.peers)
     world.run_until(lambda: world.coordinator.over)
-    assert [peer.machine.end_reason for peer in world.ended] == ["", ""]
+    assert [peer.protocol.end_reason for peer in world.ended] == ["", ""]
     assert [incident.what for incident in world.trace.incidents] == ["joined"] * 2 + ["left"] * 2
 
 
@@ -226,7 +226,7 @@ FRAMES = [
     f.Hello("a process", 2, 1), f.StateTensor(0), f.Model(), f.AskModel(), f.Progress(), f.Push(0, 1), f.AskHost(LeaseRequest()),
     f.AskBuffers(0, "first", []), f.Leaving(True), f.Enter(0), f.DonorLost(0, 0), f.BeginRound(0), f.AskAverage(0, 0, []), f.StepsEnded(0), f.Averaged(0, 0), f.Heartbeat(), f.Refused("lost"),
     f.SetValues(True), f.StateTaken(), f.OfferState(1), f.AskSums(), f.Sums([]), f.AwaitEnd(0, "now"), f.AskRelay(2, "a process", 0, 0), f.TakeCall(2, "a process", 0, 0),
-    f.Jobs({}), f.JobDone(1, Timing({})), f.Publish(0, 1, Bits.FOUR, []), f.MovePiece(1, 0, Bits.FOUR, 0.0), f.PieceTaken(),
+    f.Jobs({}), f.JobDone(1, Timing({})), f.Publish(0, 1, Bits.FOUR, []), f.WeightDeltaPiece(1, 0, Bits.FOUR, 0.0), f.PieceTaken(),
     f.GradientPiece(1, 0, Bits.FOUR, 0.0), f.PartTaken(), f.JobClaim(1, 0, {}, 0.0), f.ExtendJob(1, 1, JobExtent([])), f.CommonState(0, []),
 ]  # fmt: skip
 """One frame of each kind that a worker may send in some state."""
@@ -268,11 +268,11 @@ def test_a_frame_with_impossible_values_is_refused(state: State, frame: f.Frame,
 
 def test_a_model_that_is_not_finite_is_dropped() -> None:
     world, link = in_state(State.TRAINING)
-    before = world.coordinator.x().clone()
+    before = world.coordinator.mode.model.x().clone()
     link.incoming.appendleft(Received(link, f.Model(7), Form.of(X0).pack(X0 / 0)))
     link.arrive()
     assert "worker 3, step 7: its model is not finite" in world.log[-2]
-    assert torch.equal(world.coordinator.x(), before)
+    assert torch.equal(world.coordinator.mode.model.x(), before)
 
 
 def test_frames_of_an_earlier_incarnation_are_ignored() -> None:
@@ -285,7 +285,7 @@ def test_frames_of_an_earlier_incarnation_are_ignored() -> None:
     assert link not in world.coordinator.links
     assert world.coordinator.handle(Received(link, f.Leaving(True), NOTHING), world.now) == []
     assert world.coordinator.handle(Closed(link, "the connection broke"), world.now) == []
-    assert 3 in world.coordinator.membership.participants
+    assert 3 in world.coordinator.mode.membership.participants
 
 
 # ---------------------------------------------------------------- any order

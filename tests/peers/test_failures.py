@@ -13,8 +13,8 @@ from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Received
 from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.host_link import HostLink
-from tests.support.peer_machines import NOTHING, World
 from tests.support.peer_runs import Run, start_run, take_gradients, take_steps
+from tests.support.peer_world import NOTHING, World
 from tests.support.runs import wait_until
 
 __all__ = ["start_run"]  # a fixture

@@ -16,9 +16,9 @@ from offbeat.runtime.protocol.wire.events import Closed, Event, Received
 from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.protocol.wire.framing import Decoder
 from tests.support.cases import matrix_pairs
-from tests.support.host_machine import HostHarness, constant_payload, decode_frames
+from tests.support.host_harness import HostHarness, constant_payload, decode_frames
 from tests.support.hostile import corrupted_bytes
-from tests.support.peer_machines import X0, End, Peer, World
+from tests.support.peer_world import X0, End, Peer, World
 
 pytestmark = pytest.mark.quick
 
@@ -136,13 +136,13 @@ def test_a_worker_that_cannot_be_a_peer_is_refused_with_the_reason(hello: dict[s
     harness.connect("it")
     harness.send("it", f.Hello(**{"process": "it", "parameters": len(X0), "dtype": 1, "address": "10.0.0.1:1"} | hello))
     assert why in harness.refusal("it").reason
-    assert list(harness.machine.sessions) == [0]
+    assert list(harness.state.sessions) == [0]
 
 
 def with_one_peer(kind: str, worker: int = 7) -> HostHarness:
     """A coordinator whose only peer has begun its first round."""
     harness = HostHarness(KINDS[kind])
-    harness.machine.lifecycle.begin()
+    harness.state.lifecycle.begin()
     harness.join("peer", X0, worker=worker, named=True, address="10.0.0.1:1")
     harness.send("peer", f.Enter(0))
     harness.send("peer", f.BeginRound(0))
@@ -172,7 +172,7 @@ def test_an_invalid_frame_is_refused_with_the_reason(kind: str, frame: f.Frame, 
     harness.send("peer", frame)
     assert "peer" not in harness.open_links
     assert any(why in line for line in harness.log)
-    assert not harness.machine.sessions
+    assert not harness.state.sessions
     if not isinstance(frame, f.Leaving):
         assert why in harness.refusal("peer").reason
     assert harness.join("again", X0, worker=7, address="10.0.0.1:2").worker == 7
@@ -193,7 +193,7 @@ def test_a_first_model_that_is_not_finite_is_refused(value: float) -> None:
 class Impostor:
     """A process that knows the token and identifies itself with a false `PeerHello`."""
 
-    machine = None
+    protocol = None
 
     def __init__(self, world: World, to: Peer, hello: f.PeerHello) -> None:
         self.world, self.received = world, list[Event]()
@@ -232,7 +232,7 @@ def test_valid_messages_of_unknown_incarnations_are_not_accepted(kind: str, iden
     """The sender is no peer of the run, or an incarnation that has ended, or one that has not joined."""
     world = start_two(kind)
     peer = world.peers[0]
-    forms = peer.machine.forms
+    forms = peer.protocol.forms
     for frame, form in (
         (f.PeerMessage(9, 1), forms.message),
         (f.PeerVisit(9), forms.message),
@@ -242,8 +242,8 @@ def test_valid_messages_of_unknown_incarnations_are_not_accepted(kind: str, iden
         impostor = Impostor(world, peer, f.PeerHello(*identity))
         impostor.end.send(frame, constant_payload(form, 1e6))
         world.run_until(lambda impostor=impostor: not impostor.end.other.incoming)  # type: ignore[misc]
-    assert all(entry.key[0] == 1 for entry in peer.machine.mailbox.inbox)
-    assert float(peer.machine.method.params(peer.machine.node.state).abs().max()) < 1e3
+    assert all(entry.key[0] == 1 for entry in peer.protocol.mailbox.inbox)
+    assert float(peer.protocol.method.params(peer.protocol.node.state).abs().max()) < 1e3
     finish(world)
 
 
@@ -252,7 +252,7 @@ def test_invalid_frames_of_a_peer_are_refused(kind: str) -> None:
     """Their kind or their length is wrong, or they contain numbers that are not finite."""
     world = start_two(kind)
     peer, other = world.peers[0], world.peers[1]
-    forms = peer.machine.forms
+    forms = peer.protocol.forms
     message = forms.message if forms.message.bytes else forms.state
     nan = (
         f.PeerVisit(9)
@@ -268,7 +268,7 @@ def test_invalid_frames_of_a_peer_are_refused(kind: str) -> None:
         (f.PeerVisit(9) if kind != "pairs" else f.PeerMessage(9), constant_payload(forms.message, 1.0), "sends "),
         (nan, constant_payload(message, math.nan), "sent numbers that are not finite"),
     ):
-        impostor = Impostor(world, peer, f.PeerHello(1, other.machine.incarnation))
+        impostor = Impostor(world, peer, f.PeerHello(1, other.protocol.incarnation))
         impostor.end.send(frame, payload)
         world.run_until(lambda impostor=impostor: impostor.end.closed)  # type: ignore[misc]
         refusal: Any = next(
@@ -284,8 +284,8 @@ def test_few_frames_wait_until_their_sender_is_listed() -> None:
     peer = world.peers[0]
     impostor = Impostor(world, peer, f.PeerHello(7, 10**6))
     for number in range(MAX_EARLY + 1):
-        impostor.end.send(f.PeerMessage(number, 1), constant_payload(peer.machine.forms.message, 1.0))
+        impostor.end.send(f.PeerMessage(number, 1), constant_payload(peer.protocol.forms.message, 1.0))
     world.run_until(lambda: impostor.end.closed, lambda peer: None)
-    assert not peer.machine.mailbox.early
+    assert not peer.protocol.mailbox.early
     assert any("worker 7 sends too much before" in line for line in world.log)
     finish(world)

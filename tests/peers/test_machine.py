@@ -1,4 +1,4 @@
-"""`PeerMachine` under orders of events that are rare in real runs: what it keeps, reports and takes back."""
+"""`PeerProtocol` under orders of events that are rare in real runs: what it keeps, reports and takes back."""
 
 from collections import deque
 from collections.abc import Callable
@@ -11,15 +11,15 @@ import torch
 import offbeat as ob
 from offbeat.core.topology import Ring
 from offbeat.peers.host import coordinator
-from offbeat.peers.protocol.machine import MAX_OPERATIONS, PeerMachine, PeerState
 from offbeat.peers.protocol.mailbox import MAX_INBOX
+from offbeat.peers.protocol.peer import MAX_OPERATIONS, PeerProtocol, PeerState
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Received
 from offbeat.trace import Operations
 from tests.support.cases import matrix_except, matrix_except_every
-from tests.support.peer_machines import PROBLEM, TIMEOUT, X0, End, Peer, World
 from tests.support.peer_runs import PEERS, with_short_blocks
+from tests.support.peer_world import PROBLEM, TIMEOUT, X0, End, Peer, World
 
 pytestmark = pytest.mark.quick
 
@@ -53,7 +53,7 @@ def deliver_all(world: World) -> None:
 def check_replay(world: World) -> None:
     """Check that a replay takes the recorded gradients again and ends with the same model."""
     again = ob.rerun(world.trace)
-    torch.testing.assert_close(world.coordinator.x(), again.x, rtol=0, atol=1e-12)
+    torch.testing.assert_close(world.coordinator.mode.model.x(), again.x, rtol=0, atol=1e-12)
     steps = [sorted((event.worker, event.step) for event in trace) for trace in (world.trace, again.trace)]
     assert steps[0] == steps[1]
 
@@ -109,7 +109,7 @@ def ends_between(world: World, worker: int, other: int) -> list[End]:
 
 def awaits_average(peer: Peer) -> bool:
     """Whether a peer waits for an average."""
-    reducer = peer.machine.reducer
+    reducer = peer.protocol.reducer
     return reducer.last is not None and reducer.last.turn < reducer.turn
 
 
@@ -129,7 +129,7 @@ def test_a_peer_gets_an_average_of_which_it_has_lost_a_part(order: int, monkeypa
     late = ends_between(world, 1, 0)
     for end in late:
         end.delayed = True
-    world.run_until(lambda: first.machine.reducer.last.turn == second.machine.reducer.turn)
+    world.run_until(lambda: first.protocol.reducer.last.turn == second.protocol.reducer.turn)
     for ends in (late, [end.other for end in late])[::order]:
         for end in ends:
             end.incoming = deque([Closed(end, "the connection broke", end.key)])
@@ -147,7 +147,7 @@ def test_a_part_that_is_lost_with_a_connection_does_not_block_the_run() -> None:
     def independent() -> bool:
         """Whether neither of the two needs a message of the other before the average."""
         return (
-            awaits_average(second) and first.computes and 1 in [entry.key[0] for entry in first.machine.mailbox.inbox]
+            awaits_average(second) and first.computes and 1 in [entry.key[0] for entry in first.protocol.mailbox.inbox]
         )
 
     world.run_until(lambda: first.steps > 8 and independent())
@@ -212,10 +212,10 @@ def test_newcomers_begin_with_their_states_even_if_their_donor_has_finished(
     )
     for peer in newcomers:
         peer.host.other.delayed = True  # their frames to the coordinator are late
-    world.run_until(lambda: all(peer.machine.mailbox.first_state for peer in newcomers) and first.may_leave)
+    world.run_until(lambda: all(peer.protocol.mailbox.first_state for peer in newcomers) and first.may_leave)
     first.leave(True)
-    world.run_until(lambda: 0 in world.coordinator.finished)
-    assert len(world.coordinator.founders) == (2 if founders > 1 else 0)
+    world.run_until(lambda: 0 in world.coordinator.lifecycle.finished)
+    assert len(world.coordinator.mode.founders) == (2 if founders > 1 else 0)
     for peer in newcomers:
         peer.host.other.delayed = False
     for worker in range(3, founders):
@@ -229,7 +229,7 @@ def test_newcomers_begin_with_their_states_even_if_their_donor_has_finished(
 def test_a_state_that_a_newcomer_declines_returns_to_its_donor() -> None:
     """A peer is told to send a state to a newcomer that has one already. It takes back the weight that it gave away."""
     world = founded(ob.methods.GoSGD(), 2)
-    world.peers[0].machine.newcomers.append((1, world.peers[1].machine.incarnation))
+    world.peers[0].protocol.newcomers.append((1, world.peers[1].protocol.incarnation))
     finish(world, 8)
     operations = [
         operation for entry in world.trace.entries() if isinstance(entry, Operations) for operation in entry.operations
@@ -252,7 +252,7 @@ def test_a_newcomer_keeps_a_state_that_arrives_before_its_donor_is_named() -> No
     )
     newcomer.host.delayed = True
     world.run_until(lambda: not world.next_events())
-    assert f.FirstState in [type(received.frame) for received in newcomer.machine.mailbox.early]
+    assert f.FirstState in [type(received.frame) for received in newcomer.protocol.mailbox.early]
     newcomer.host.delayed = False
     world.run_until(lambda: newcomer.incarnation_steps)
 
@@ -262,8 +262,8 @@ def test_a_leaving_peer_does_not_wait_for_a_newcomer_without_a_state(method: ob.
     """The newcomer's donor is lost, and the last peer with a state leaves. The newcomer cannot take that state over."""
     world = founded(method, 2)
     newcomer = world.start(2)
-    world.run_until(lambda: newcomer.machine and newcomer.machine.mailbox.donor)
-    donor = world.peers[newcomer.machine.mailbox.donor[0]]
+    world.run_until(lambda: newcomer.protocol and newcomer.protocol.mailbox.donor)
+    donor = world.peers[newcomer.protocol.mailbox.donor[0]]
     leaver = world.peers[1 - donor.worker]
     donor.stuck = True
     world.run_until(lambda: leaver.may_leave)
@@ -276,7 +276,7 @@ def test_a_leaving_peer_does_not_wait_for_a_newcomer_without_a_state(method: ob.
 
 def test_a_report_of_several_gradients_has_their_vitals_and_their_objective() -> None:
     """Also after the report with which the peer leaves, which is about no gradient."""
-    machine = founded(ob.methods.LocalSGD(period=50), 2).peers[0].machine
+    machine = founded(ob.methods.LocalSGD(period=50), 2).peers[0].protocol
     machine.uplink.report = f.Progress()
     for vitals in ({}, {0: (1.0, 2.0)}, {0: (3.0, 4.0)}):
         machine.uplink.set_report(f.Progress(losses=[1.0], vitals=vitals, objective="unknown"), LeaseRequest())
@@ -291,7 +291,7 @@ def test_a_gradient_is_reported_after_the_beginning_of_its_round() -> None:
     """`BeginRound` waits until others have accepted the last round's messages. The gradient may be there before."""
     world = founded(ob.methods.DPSGD(topology=Ring()), 3)
     peer = world.peers[0]
-    world.run_until(lambda: peer.computes and peer.machine.delivery.pending_count)
+    world.run_until(lambda: peer.computes and peer.protocol.delivery.pending_count)
     peer.step()
     finish(world, 9)
     assert not [text for text in world.log if text.startswith("refused")]
@@ -352,7 +352,7 @@ def test_a_peer_sends_its_own_pull_before_it_answers_one() -> None:
     deliver_all(world)
     peer, other = world.peers.values()
     peer.host.delayed = True  # its next visit waits for the coordinator
-    while peer.machine.may_proceed:
+    while peer.protocol.may_proceed:
         peer.step()
         deliver_all(world)
     answers, visits = world.sent[f.Answer], world.sent[f.PeerVisit]
@@ -370,7 +370,7 @@ def test_a_peer_that_leaves_during_its_visit_completes_it() -> None:
     world = founded(ob.methods.ADPSGD(), 2)
     deliver_all(world)
     world.peers[0].step()
-    machines = [peer.machine for peer in world.peers.values()]
+    machines = [peer.protocol for peer in world.peers.values()]
     before = [machine.node.state.x for machine in machines]
     assert not torch.equal(*before)
     world.peers[0].leave(True)
@@ -382,10 +382,10 @@ def test_a_peer_that_leaves_during_its_visit_completes_it() -> None:
 @pytest.mark.parametrize(
     "act", [lambda m: m.leave(True, 0.0), lambda m: m.step(m.request.x, 0.0)], ids=["leave", "step"]
 )
-def test_an_incarnation_that_has_ended_ignores_its_script(act: Callable[[PeerMachine], object]) -> None:
+def test_an_incarnation_that_has_ended_ignores_its_script(act: Callable[[PeerProtocol], object]) -> None:
     """The script has not noticed the end and continues."""
     world = founded(ob.methods.DPSGD(topology=Ring()), 2)
-    machine = world.peers[0].machine
+    machine = world.peers[0].protocol
     machine.end("the connection broke")
     assert act(machine) == []
     assert (machine.state, machine.end_reason) == (PeerState.GONE, "the connection broke")
@@ -413,18 +413,18 @@ def test_peers_that_push_do_not_wait() -> None:
 
 def test_a_peer_whose_script_pauses_for_five_minutes_keeps_few_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Further pushes are declined, and their weights return to the senders."""
-    monkeypatch.setattr("tests.support.peer_machines.GRADIENT_SECONDS", 0.5)
+    monkeypatch.setattr("tests.support.peer_world.GRADIENT_SECONDS", 0.5)
     world = founded(ob.methods.GoSGD(probability=1.0), 3)
     paused = world.peers[0]
     world.run_until(lambda: paused.computes)
     paused.stuck, end = True, world.now + 300
     world.run_until(lambda: world.now > end)
-    assert len(paused.machine.mailbox.inbox) == 2 * MAX_INBOX
+    assert len(paused.protocol.mailbox.inbox) == 2 * MAX_INBOX
     assert world.sent[f.Declined] > 100
     paused.stuck = False
     finish(world, paused.steps + 2)
     assert [peer.incarnations for peer in world.ended] == [1, 1, 1]
-    machines = [peer.machine for peer in world.ended]
+    machines = [peer.protocol for peer in world.ended]
     weights = [m.node.state.weight for m in machines] + [
         entry.message[1] for m in machines for entry in m.mailbox.inbox
     ]
@@ -440,9 +440,9 @@ def test_a_peer_goes_on_after_many_visits_during_one_gradient(visits: int) -> No
     visited, visitor = world.peers.values()
     visited.stuck = visitor.stuck = True
     world.run_until(lambda: not world.next_events())
-    machine, link = visited.machine, visited.machine.delivery.alive[visitor.worker].link
-    message, first = machine.forms.message.pack(X0), visitor.machine.delivery.number + 1
-    visitor.machine.delivery.number += visits  # the visits are made in its name
+    machine, link = visited.protocol, visited.protocol.delivery.alive[visitor.worker].link
+    message, first = machine.forms.message.pack(X0), visitor.protocol.delivery.number + 1
+    visitor.protocol.delivery.number += visits  # the visits are made in its name
     answers = 0
     for number in range(first, first + visits):
         for effect in machine.handle(Received(link, f.PeerVisit(number), message), world.now):
@@ -470,7 +470,7 @@ def test_a_visited_peer_may_keep_the_message(monkeypatch: pytest.MonkeyPatch) ->
         world.run_until(lambda: visitor.computes)
         visitor.step(torch.full((2,), float(step == 0), dtype=torch.float64))
         world.run_until(lambda: visitor.computes)
-        models.append(float(-visitor.machine.request.x.mean()))
+        models.append(float(-visitor.protocol.request.x.mean()))
     assert models == [1, 0, 1, 0, 1, 0]  # each step after a swap
 
 
@@ -489,7 +489,7 @@ def test_a_peer_that_dead_ones_cut_off_keeps_enough_weight(
     first = world.peers[0]
 
     def is_over() -> bool:
-        state = first.machine.node.state
+        state = first.protocol.node.state
         weights.append(float(getattr(state, "inner", state).weight))
         return first.steps >= 120
 
@@ -522,7 +522,7 @@ def test_peers_proceed_for_some_rounds_without_asking_the_coordinator(
 def test_a_late_peer_leaves_although_the_others_no_longer_answer_it(knows_it: bool) -> None:
     world = founded(ob.methods.LocalSGD(seconds=0.1, grace=0.5), 3)
     late = world.peers[1]
-    world.run_until(lambda: late.may_leave and late.machine.reducer.last is not None)
+    world.run_until(lambda: late.may_leave and late.protocol.reducer.last is not None)
     late.stuck = True
     deliver_all(world)
     late.host.delayed = not knows_it

@@ -15,8 +15,8 @@ from offbeat.core.topology import Ring
 from offbeat.errors import LinkLost
 from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.parameter_server.server import ServerMachine
-from offbeat.peers.host.coordinator import CoordinatorMachine
+from offbeat.parameter_server.server import ServerMode
+from offbeat.peers.host.coordinator import CoordinatorMode
 from offbeat.storage import snapshot
 from tests.support.cases import matrix_except, matrix_pairs
 from tests.support.gate import Gate
@@ -102,7 +102,7 @@ def test_peers_join_leave_and_crash(cls: type[ob.Method], start_run: Callable[..
     assert (3, "crashed") in what
     assert what.count((2, "joined")) == 2, run.log_lines
     assert (4, "joined") in what
-    assert run.host.machine.leases.used == 300
+    assert run.host.state.leases.used == 300
     assert torch.isfinite(x).all()
     assert PROBLEM.evaluate(x)["loss"] < PROBLEM.evaluate(PROBLEM.x0())["loss"]
 
@@ -129,7 +129,7 @@ def test_a_peer_reports_the_end_of_its_loop_even_if_its_donor_has_taken_no_step(
     run = start_run(ob.methods.PushGossip(), 2, None)
 
     def begin_late(driver: Any) -> None:
-        wait_until(lambda: driver.machine.newcomers, "the other peer's return", 30)
+        wait_until(lambda: driver.protocol.newcomers, "the other peer's return", 30)
         take_steps(driver, 3)
         driver.leave(True)
 
@@ -148,7 +148,7 @@ def test_a_peer_gives_up_after_several_incarnations_without_progress(
         raise Corrupt("refused by this test")
 
     monkeypatch.setattr("offbeat.runtime.worker.driver.MAX_FAILURES", 3)
-    monkeypatch.setattr(CoordinatorMachine, "_on_begin_round", fail)
+    monkeypatch.setattr(CoordinatorMode, "_on_begin_round", fail)
     run = start_run(ob.methods.LocalSGD(period=2), 1, None)
     run.start_worker(0, lambda driver: train(driver, PROBLEM))
     (error,) = wait_until(lambda: run.errors, "the peer's error", 30)
@@ -182,19 +182,19 @@ def test_a_coordinator_starts_again_from_its_snapshot(start_run: Callable[..., R
     for i in range(2):
         run.start_worker(i, lambda driver: train(driver, PROBLEM, gate))
     wait_until(
-        lambda: snapshot.list_snapshots(run.folder / "snapshots") and run.host.machine.leases.used > 20,
+        lambda: snapshot.list_snapshots(run.folder / "snapshots") and run.host.state.leases.used > 20,
         "a snapshot in the middle of the run",
     )
     run.stop()
     again = Host(run.host.config, TOKEN, run.folder, read, make_logger(run.log_lines), port=run.host.port)
     assert again.resume()
-    assert 0 < again.machine.leases.used <= 100
+    assert 0 < again.state.leases.used <= 100
     run.host = again
     run.threads[0] = threading.Thread(target=again.run, daemon=True)
     run.threads[0].start()
     gate.open()
     x, _ = run.wait()
-    assert again.machine.leases.used == 400
+    assert again.state.leases.used == 400
     assert PROBLEM.evaluate(x)["loss"] < PROBLEM.evaluate(PROBLEM.x0())["loss"]
     assert any("resumed from" in text for text in run.log_lines)
 
@@ -202,12 +202,12 @@ def test_a_coordinator_starts_again_from_its_snapshot(start_run: Callable[..., R
 @pytest.mark.parametrize(
     ("method", "kind"),
     [
-        (ob.methods.DPSGD(), CoordinatorMachine),
-        (ob.methods.DiLoCo(), CoordinatorMachine),
-        (ob.methods.ASGD(), ServerMachine),
+        (ob.methods.DPSGD(), CoordinatorMode),
+        (ob.methods.DiLoCo(), CoordinatorMode),
+        (ob.methods.ASGD(), ServerMode),
     ],
 )
-def test_a_host_uses_the_machine_that_its_method_needs(
+def test_a_host_uses_the_mode_that_its_method_needs(
     method: ob.Method, kind: type, start_run: Callable[..., Run]
 ) -> None:
     """A worker has named the method. A host that resumes from a snapshot knows it already."""
@@ -219,5 +219,5 @@ def test_a_host_uses_the_machine_that_its_method_needs(
     assert again.resume()
     again.close()
     for host in (run.host, again):
-        assert type(host.machine) is kind
-        assert host.machine.admission.method == method
+        assert type(host.state.mode) is kind
+        assert host.state.admission.method == method

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.core.founding import common_part, founded, named, own_part
+from offbeat.core.membership import common_part, founded, named, own_part
 from offbeat.entry import enter
 from offbeat.names import read
 from offbeat.runtime.protocol.config import RunConfig
@@ -74,7 +74,7 @@ def stages(clock, method, train, ends, folder="run", workers=WORKERS, between=la
         run = clock.serve(config, folder, resume=k > 0, restarted=True)
         own = [run.rendezvous(w, worker_folder=str(run.folder / "workers" / str(w))) for w in range(workers)]
         models = clock.map(lambda rendezvous, end=end: train(rendezvous, end), own)
-        clock.wait_until(lambda run=run: not run.machine.sessions, "the workers' end")
+        clock.wait_until(lambda run=run: not run.state.sessions, "the workers' end")
         run.stop()
         between(run)
     return torch.stack(models), run
@@ -112,13 +112,13 @@ def test_a_host_that_has_crashed_goes_on_with_the_state_of_its_snapshot(clock, m
 
     def request(step):
         clock.sleep(0.1)  # so that each round is a span
-        if step == STOPS[0] - 1 and run.machine.models_requested_at < 0:
-            run.machine.request_models(clock.now())
+        if step == STOPS[0] - 1 and run.state.mode.model.requested_at < 0:
+            run.state.mode.model.request(clock.now())
 
     clock.map(lambda w: train(run.rendezvous(w), STOPS[0] + 1, request, leaves=False), range(WORKERS))
-    clock.wait_until(lambda: not run.machine.is_collecting, "the model")
-    run.machine.last_round = STOPS[0]  # all-reduce has begun the next one
-    assert run.server.save()
+    clock.wait_until(lambda: not run.state.mode.model.is_collecting, "the model")
+    run.state.mode.model.last_round = STOPS[0]  # all-reduce has begun the next one
+    assert run.server.persistence.save()
     shutil.copytree(run.folder, clock.folder / "crashed")
     resumed = clock.serve(RunConfig(workers=WORKERS, beat=0.05), "crashed", resume=True, restarted=True)
     models = clock.map(lambda w: train(resumed.rendezvous(w), STEPS), range(WORKERS))
@@ -128,7 +128,7 @@ def test_a_host_that_has_crashed_goes_on_with_the_state_of_its_snapshot(clock, m
 @pytest.mark.parametrize("method", [m.SlowMo(period=4), m.AllReduce()], ids=name_of)
 @pytest.mark.usefixtures("small_blocks")
 def test_a_guest_takes_over_with_the_outer_momentum_but_copies_no_optimizer(clock, method, monkeypatch):
-    monkeypatch.setattr("offbeat.runtime.protocol.host.OUTLINE_INTERVAL", 0.0)
+    monkeypatch.setattr("offbeat.runtime.protocol.hosting.mode.OUTLINE_INTERVAL", 0.0)
     run = clock.serve(RunConfig(method, seed=1, beat=0.05))
     rendezvous = run.rendezvous(0, copy_to=str(clock.folder / "guest"), patience=1.0)
     stops = []
@@ -214,7 +214,7 @@ def test_a_snapshot_of_format_9_is_read_and_never_deleted(clock):
     run = clock.serve(RunConfig(beat=0.05), resume=True)
     assert torch.equal(run.x(), content["x"])
     assert "the outer momentum and the step count for the schedules of slowmo begin anew" in "".join(run.log_lines)
-    assert all(run.server.save() for _ in range(4))
+    assert all(run.server.persistence.save() for _ in range(4))
     assert path.exists()
 
 

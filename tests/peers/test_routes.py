@@ -79,7 +79,7 @@ def test_a_newcomer_gets_its_state_in_encrypted_chunks_through_the_relay(
     has_begun: list[bool] = []
 
     def join_late(driver: Any) -> None:
-        has_begun.append(driver.machine.mailbox.donor is not None)
+        has_begun.append(driver.protocol.mailbox.donor is not None)
         train(driver, PROBLEM)
 
     run.start_worker(0, train_after(lambda: bool(has_begun)))
@@ -88,7 +88,7 @@ def test_a_newcomer_gets_its_state_in_encrypted_chunks_through_the_relay(
     run.start_worker(2, join_late)
     run.wait()
     assert has_begun == [True]
-    assert run.host.machine.leases.used == 40
+    assert run.host.state.leases.used == 40
     assert dialled == set(run.rendezvous.servers)
 
 
@@ -138,7 +138,7 @@ def test_a_relayed_connection_that_breaks_is_made_again(start_run: Callable[...,
 def test_a_relayed_transfer_goes_on_where_it_broke(
     start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("offbeat.runtime.net.connection.RESUME_TIMEOUT", 100.0)
+    monkeypatch.setattr("offbeat.runtime.net.lanes.RESUME_TIMEOUT", 100.0)
     problem, method = ob.tasks.Quadratic(d=200_000, dtype="float64"), ob.methods.LocalSGD(period=2)
     monkeypatch.setattr("tests.support.peer_runs.PROBLEM", problem)
     run = start_run(method, 2, 4, relay=True, tls=True, timeout=100.0)
@@ -156,7 +156,7 @@ def test_a_relayed_transfer_goes_on_where_it_broke(
 
     def connect_first(router: Any, effect: Any, connect: Any = routes.Router._connect) -> None:
         """Only one peer dials. A second connection could bring the mean before the broken one is mended."""
-        if router.machine.worker == 0:
+        if router.protocol.worker == 0:
             connect(router, effect)
 
     monkeypatch.setattr(relay._End, "pass_on", break_once)
@@ -182,7 +182,7 @@ def test_a_host_that_is_asked_to_stop_still_relays_but_admits_nobody(start_run: 
         driver.leave(False)
     _, trace = run.wait()
     assert [incident.what for incident in trace.incidents] == ["joined", "joined", "left", "left"]
-    assert run.host.machine.calls._number == 1
+    assert run.host.state.calls._number == 1
 
 
 def test_a_process_without_the_token_or_a_place_in_the_run_is_not_relayed(
@@ -213,7 +213,7 @@ def test_peers_of_one_machine_use_local_sockets_unless_the_transport_is_tcp(
     def act(driver: Any) -> None:
         take_steps(driver, 2)
         with driver.network.lock:
-            is_local.update(link.is_local for link in driver.machine.delivery.identities)
+            is_local.update(link.is_local for link in driver.protocol.delivery.identities)
         take_gradients(2, done=True)(driver)
 
     for worker in range(2):

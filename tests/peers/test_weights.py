@@ -12,7 +12,7 @@ from offbeat.peers.protocol.mailbox import Mailbox
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, Received
 from tests.support.cases import matrix_except
-from tests.support.peer_machines import Peer, World
+from tests.support.peer_world import Peer, World
 
 pytestmark = [pytest.mark.quick, pytest.mark.sweep]
 
@@ -26,7 +26,7 @@ class Ledger:
         self.total = sum(map(self.weight_of, world.peers.values()))
 
     def weight_of(self, peer: Peer) -> float:
-        machine = peer.machine
+        machine = peer.protocol
         if machine is None:
             return 0.0
         own = (
@@ -50,13 +50,13 @@ class Ledger:
     def sent(self, peer: Peer) -> Iterator[tuple[Any, Any, bool]]:
         """The frames of a peer that are not acknowledged, each with its receiver and whether that has accepted it. The
         receiver is None if that incarnation has crashed."""
-        machine, world = peer.machine, self.world
+        machine, world = peer.protocol, self.world
         peers = {
-            (p.machine.worker, p.machine.incarnation): p for p in (*world.ended, *world.peers.values()) if p.machine
+            (p.protocol.worker, p.protocol.incarnation): p for p in (*world.ended, *world.peers.values()) if p.protocol
         }
         for remote in machine.delivery.alive.values():
             to = peers.get(remote.identity)
-            known = to.machine.delivery.alive.get(machine.worker) if to else None
+            known = to.protocol.delivery.alive.get(machine.worker) if to else None
             connected = known is not None and known.identity == (machine.worker, machine.incarnation)
             for number, parcel in remote.pending.items():
                 taken = connected and number <= known.last_received and number not in known.declined
@@ -89,7 +89,7 @@ def cause_trouble(world: World, rng: Random) -> None:
             peer = rng.choice(others)
             world.kill(peer.worker)
             drop_frames_of(world, peer)
-        case "rejoin" if others and (peer := rng.choice(others)).machine is not None:
+        case "rejoin" if others and (peer := rng.choice(others)).protocol is not None:
             peer.host.cut()
             peer.host.arrive()
             drop_frames_of(world, peer)

@@ -11,7 +11,7 @@ import pytest
 import offbeat as ob
 from offbeat import cli
 from offbeat.predict import Fit, advise, calibrated, cluster_of, fit, predict
-from offbeat.predict.machines import estimated_throughput, recorded_recipe, useful_machines
+from offbeat.predict.advice import estimated_throughput, recorded_recipe, useful_machines
 from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.records import checked_load
@@ -463,7 +463,7 @@ def test_predict_prints_a_table_and_writes_a_picture(run: Path, capsys: pytest.C
 @pytest.fixture
 def short_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     """Advice simulates a tenth of its usual minibatches."""
-    monkeypatch.setattr("offbeat.predict.machines.SHORTEST", 200)
+    monkeypatch.setattr("offbeat.predict.advice.SHORTEST", 200)
     monkeypatch.setattr("offbeat.predict.model.PER_WORKER", 6)
     monkeypatch.setattr("offbeat.predict.model.MIN_GRADIENTS", 60)
 

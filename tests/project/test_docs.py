@@ -31,7 +31,7 @@ from offbeat.cli.flags import parse
 from offbeat.core.loops import Request
 from offbeat.host import reception
 from offbeat.launcher import guest, supervisor
-from offbeat.peers.protocol.machine import PeerState
+from offbeat.peers.protocol.peer import PeerState
 from offbeat.peers.worker import routes
 from offbeat.replica import checkpoints as manager
 from offbeat.replica.data import leased_pass
@@ -42,7 +42,7 @@ from offbeat.runtime.protocol.hosting import checkpoint_transport as transport
 from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.wire.frames import KINDS
 from offbeat.runtime.worker import driver, host_link, joining
-from offbeat.shared_steps.host import relay, roles
+from offbeat.shared_steps.host import roles
 from tests import ROOT
 
 DOCS = ROOT / "docs"
@@ -359,7 +359,6 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
     for package in (import_module("offbeat.peers"), protocol, io):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             modules[module.name.rpartition(".")[2]] = import_module(module.name)
-    modules["relay"] = relay  # that of moves, and not that of io
     modules["roles"] = roles
     classes = {
         name: value for module in modules.values() for name, value in vars(module).items() if inspect.isclass(value)

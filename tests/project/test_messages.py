@@ -17,9 +17,9 @@ pytestmark = pytest.mark.quick
 SOURCE = Path(offbeat.__file__).parent
 METHOD = re.compile(r"(?<![-\w])shard(?![-\w])")
 ONLY_FOR_OWN_LOOPS = {
-    "replica/guesses/own_checkpoint.py": {"UNNAMED_EPOCH": "libraries name their epochs"},
+    "replica/guesses/own_progress.py": {"UNNAMED_EPOCH": "libraries name their epochs"},
     "replica/data/leased_pass.py": {"_lease": "libraries have one pass at a time"},
-    "replica/data/loader_state.py": {"of": "libraries have a plan", "begin": "libraries have a plan"},
+    "replica/data/data_state.py": {"of": "libraries have a plan", "begin": "libraries have a plan"},
     "replica/data/passes.py": {
         "ACCUMULATES": "libraries' passes are not watched",
     },

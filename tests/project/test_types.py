@@ -10,7 +10,7 @@ from pathlib import Path
 
 import offbeat as ob
 from offbeat.core.compression import Codec
-from offbeat.core.merge import Merge
+from offbeat.core.fragments import Merge
 
 ROOT = Path(ob.__file__).parent
 KINDS = ob.Method, ob.Correction, Merge, Codec, ob.Fragmentation

@@ -221,4 +221,4 @@ def test_code_of_the_script_within_a_step_reads_and_sets_its_own_rate(place, is_
     with contextlib.nullcontext() if is_own else adjustment.applied():
         optimizer.step(halve if place == "closure" else None)
     assert (seen, float(group["lr"])) == ([1.0], 0.5)
-    assert parameters[0][0, 0] == 1 - TEMPO.rate * (1.0 if place == "post" else 0.5)
+    assert parameters[0][0, 0] == 1 - TEMPO.lr_factor * (1.0 if place == "post" else 0.5)

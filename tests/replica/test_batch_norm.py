@@ -11,7 +11,7 @@ from torch.optim.swa_utils import update_bn
 from torch.utils.checkpoint import checkpoint
 
 import offbeat as ob
-from offbeat.replica.batch_norm import BYTES, MINIBATCHES, BatchNormStatistics
+from offbeat.replica.buffers import BYTES, MINIBATCHES, BatchNormStatistics
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.bowl import TOLERANCE
 from tests.support.runs import make_logger

@@ -13,7 +13,7 @@ from offbeat.runtime.protocol.wire import frames as f
 from offbeat.tensors.description import StateAccount, StateEntry
 from offbeat.tensors.model_state import average
 from offbeat.tensors.tensor_bytes import as_bytes
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 from tests.support.virtual_runs import Clock
 
 
@@ -65,7 +65,7 @@ def test_after_a_pass_workers_get_the_mean_buffers_or_those_of_the_first_worker(
         torch.testing.assert_close(buffer, want[name] if rule == "average" else kept[0][name])
     torch.testing.assert_close(copy_buffers(models[0]), kept[0])  # it ended its pass before the other had sent any
     run.cut(0)
-    clock.wait_until(lambda: 0 not in run.machine.sessions, "the end of the incarnation")
+    clock.wait_until(lambda: 0 not in run.state.sessions, "the end of the incarnation")
     for _ in replicas[0].shard([]):  # joins again
         pass
     for replica in replicas:
@@ -151,7 +151,7 @@ def test_an_invalid_request_for_buffers_is_refused(ask: tuple[int, str, list[int
     harness.connect("another")
     harness.send("another", f.AskBuffers(*ask))
     assert "sends an invalid AskBuffers" in harness.refusal("another").reason
-    assert not harness.machine.model_state.buffers
+    assert not harness.state.model_state.buffers
 
 
 def test_a_buffer_that_was_not_announced_is_refused() -> None:
@@ -164,7 +164,7 @@ def test_a_buffer_that_was_not_announced_is_refused() -> None:
         harness.send("another", f.AskBuffers(0, "average", [0]))
         harness.send("another", frame, torch.zeros(size, dtype=torch.uint8))
         assert why in harness.refusal("another").reason
-    assert not harness.machine.model_state.buffers
+    assert not harness.state.model_state.buffers
 
 
 def test_an_unknown_rule_for_buffers_is_refused() -> None:

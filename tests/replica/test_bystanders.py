@@ -2,7 +2,7 @@
 
 import sys
 
-from offbeat.replica.instances import instances
+from offbeat.replica.script_objects import instances
 
 
 class Sought:

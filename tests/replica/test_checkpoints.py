@@ -21,7 +21,7 @@ from offbeat.run_folder import copy_writer
 from offbeat.runtime.protocol.hosting.checkpoint_transport import CheckpointTransport
 from offbeat.storage import checkpoint as file
 from offbeat.storage.checkpoint import OF_RUN, Checkpoint, names_in
-from offbeat.storage.restore_point import FEW
+from offbeat.storage.lineage import FEW
 from offbeat.watch.status import RunStatus
 from tests.storage import test_file
 from tests.support import fake_device
@@ -118,7 +118,7 @@ def test_a_resume_keeps_the_flags_that_it_does_not_give(clock, given, is_exact):
     run.events[19] = resume
     found = run.train(Script(epochs=1))
     assert run.starts == 2
-    assert run.run.machine.config.choices() == {"gradients": 40, "is_exact": is_exact, "gain": 0.5, "adapts": None}
+    assert run.run.state.config.choices() == {"gradients": 40, "is_exact": is_exact, "gain": 0.5, "adapts": None}
     torch.testing.assert_close(found["0.weight"], Script(lr=0.005, epochs=1)(None)["0.weight"], atol=5e-3, rtol=0)
 
 
@@ -131,8 +131,8 @@ def test_a_run_with_whole_steps_keeps_them_whatever_a_later_launch_says(clock, g
     run.options = given
     run.runs.append(clock.serve(run.config, resume=True, port=1, restarted=True))
     run.train(Script())
-    assert not run.run.machine.records.helped.get(1)
-    assert run.run.machine.records.steps[1]
+    assert not run.run.state.records.helped.get(1)
+    assert run.run.state.records.steps[1]
 
 
 @pytest.mark.parametrize("method", [ob.Automatic(), ob.LocalSGD(period=2), ob.AllReduce()], ids=lambda each: each.name)
@@ -201,7 +201,7 @@ def test_a_stop_that_cannot_wait_for_the_end_of_a_long_step_keeps_its_start(cloc
     run = Restarts(clock, guests=0, every=1000.0)
     run.events[23] = leave_at_once
     if is_large:  # only a sample of its weights shows that they are still those of the last step
-        monkeypatch.setattr("offbeat.model.witness.WHOLE", 0)
+        monkeypatch.setattr("offbeat.model.vitals.WHOLE", 0)
     with small_blocks(128) if is_large else nullcontext():
         assert_as_alone(run, Script() if is_large else Script(after_step=clamp))
     assert not repeated(run)
@@ -569,7 +569,7 @@ def test_a_takeover_continues_where_the_guest_has_said(clock, monkeypatch, is_ol
     assert announced.endswith(", and repeats all later steps")  # their number is not in the copy
     heir = clock.serve(run.config, "heir", resume=True, port=2, restarted=True)
     assert [line for line in heir.log_lines if announced in line]
-    assert (heir.machine.gradients >= 24) != is_old  # of about 32
+    assert (heir.state.gradients >= 24) != is_old  # of about 32
     assert bool(list(heir.folder.glob("model-of-step-*.pt"))) == is_old
 
 
@@ -579,7 +579,7 @@ def test_a_takeover_keeps_the_flags_of_the_run(clock, monkeypatch):
     run.events = {40: lambda: shutil.copytree(clock.folder / "guest 1", clock.folder / "heir")}
     run.train(Script())
     heir = clock.serve(replace(run.config, is_exact=None, gain=None), "heir", resume=True, port=2, restarted=True)
-    assert (heir.machine.config.is_exact, heir.machine.config.gain) == (True, 0.5)
+    assert (heir.state.config.is_exact, heir.state.config.gain) == (True, 0.5)
 
 
 def test_a_guest_with_a_full_disk_goes_on_helping(clock, monkeypatch):

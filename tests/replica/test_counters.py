@@ -67,7 +67,7 @@ def test_the_run_ends_at_max_steps_and_the_main_worker_sees_each_interval(clock,
     assert sum(counts) == 50
     assert list(seen) == [[15, 30, 45, 50], [], []][: len(seen)]
     assert set(last) == {50}
-    assert run is None or (run.machine.leases.expected, run.trace().shortfalls) == (50, [])
+    assert run is None or (run.state.leases.expected, run.trace().shortfalls) == (50, [])
 
 
 @PATHS
@@ -102,7 +102,7 @@ def test_a_minibatch_that_comes_back_after_the_last_one_adds_no_step(clock, meth
                 seen.extend([] if is_early else replica.every(20))
                 taken.append(number)
                 if number == 39:
-                    run.wait_until(lambda: 1 not in run.machine.sessions, "the other worker to leave")
+                    run.wait_until(lambda: 1 not in run.state.sessions, "the other worker to leave")
         replica.leave(done=not worker)
 
     clock.map(script, range(2))
@@ -158,7 +158,7 @@ def test_a_restarted_main_worker_makes_up_for_its_last_intervals_and_gets_its_ob
 
     assert script(0, until=12) == ({"best": 9.0}, 8.0)
     assert script(1) == ({"best": 0.1}, 2.0)
-    assert (seen, run.machine.leases.used) == ([10], 39)
+    assert (seen, run.state.leases.used) == ([10], 39)
     assert script(0) == ({"best": 0.1}, 2.0)
     run.join()
     assert seen == [10, 30, 40]  # the model is too far from that of step 20
@@ -172,7 +172,7 @@ def test_the_last_minibatch_is_kept_although_one_reserve_would_cover_the_last_ep
         for _ in replica.shard(DATA):
             step(replica)
             replica.every(7)
-    assert run.machine.leases.used == 59
+    assert run.state.leases.used == 59
     replica.leave()
 
 
@@ -183,7 +183,7 @@ def test_a_run_ends_without_its_last_minibatch_if_the_main_worker_stays_away(clo
             step(replica)
             replica.every(5)
     run.join()
-    assert run.machine.leases.used == 9
+    assert run.state.leases.used == 9
 
 
 def test_registered_objects_come_back_when_the_run_is_resumed(clock):
@@ -335,7 +335,7 @@ def test_the_moving_average_of_a_model_with_batch_norm_can_be_evaluated_within_a
             average(x)
     run.join()
     torch.testing.assert_close(torch.load(run.folder / "average.pt"), average.module.state_dict())
-    assert (run.machine.leases.used, run.trace().shortfalls) == (6, [])
+    assert (run.state.leases.used, run.trace().shortfalls) == (6, [])
 
 
 @pytest.mark.parametrize("name", ["automatic", "peers"])

@@ -23,12 +23,12 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
+from offbeat.core.lr import local_rule, with_rule
 from offbeat.core.method import Local
-from offbeat.core.rates import local_rule, with_rule
 from offbeat.core.tree import leaves, rebuild
 from offbeat.entry import enter
 from offbeat.kernels.vector import dense
-from offbeat.model.fused import FusedRule
+from offbeat.model.optimizer import FusedRule
 from offbeat.names import read
 from offbeat.peers.protocol.reduce import GroupBroken, Reducer
 from offbeat.runtime.net.system import SYSTEM
@@ -152,7 +152,7 @@ def trained_with_a_cut(serve: Callable[..., Any], terms: RunConfig, servers: int
     take_steps(driver, 9, device)
     with driver.exchange.network.locked():
         driver.exchange.servers[0].host.link.abort()
-    parts[0].wait_until(lambda: not parts[0].machine.sessions, "the end of the incarnation")
+    parts[0].wait_until(lambda: not parts[0].state.sessions, "the end of the incarnation")
     take_steps(driver, 9, device)
     assert driver.joins == 2
     driver.leave(True)
@@ -182,8 +182,8 @@ def test_a_server_on_the_device_equals_one_on_the_cpu(cls: type[ob.ServerMethod]
         run = clock.serve(terms, folder=f"{device}")
         driver: Any = enter(run.rendezvous(0), PROBLEM.x0().to(worker_device), terms.method, hello, read, make_logger())
         take_steps(driver, 9, worker_device)
-        assert {t.device for t in leaves(run.machine.server.state)} == {device}
-        assert run.server.save()
+        assert {t.device for t in leaves(run.state.mode.model.server.state)} == {device}
+        assert run.server.persistence.save()
         port = run.server.port
         run.stop()
         run = clock.serve(terms, folder=f"{device}", resume=True, port=port)
@@ -249,7 +249,7 @@ def test_peers_on_the_device_may_join_leave_and_reconnect(cls: type[ob.Method], 
     run = serve_peers(clock, short(cls), 3)
 
     def stay(driver: Driver) -> None:
-        while not (run.machine.records.steps.get(3) and run.machine.joins.get(1) == 2):
+        while not (run.state.records.steps.get(3) and run.state.run.joins.get(1) == 2):
             take_steps(driver, 1)
         train_to_the_end(driver)
 
@@ -260,7 +260,7 @@ def test_peers_on_the_device_may_join_leave_and_reconnect(cls: type[ob.Method], 
 
     def leave_early(driver: Driver) -> None:
         take_steps(driver, 8)
-        while not driver.free:
+        while not driver.request.free:
             take_steps(driver, 1)
         driver.leave(False)
 
@@ -289,7 +289,7 @@ def test_a_peer_fetches_an_average_that_it_could_not_take(
         if reducer.worker == 1 and not fetched:
             fetched.append(None)
             # until the other peer has the average and goes on
-            while run.host.machine.membership.participants[0].turn <= reducer.turn:
+            while run.host.state.mode.membership.participants[0].turn <= reducer.turn:
                 yield
             raise GroupBroken
         return mean
@@ -360,7 +360,7 @@ def test_a_script_on_the_device_equals_one_on_the_cpu(method: ob.Method, monkeyp
     on_device, on_cpu = trained(DEVICE), trained(CPU)
     assert torch.isfinite(on_cpu).all()
     assert close(on_device, on_cpu)
-    monkeypatch.setattr("offbeat.model.fused.can_fuse", lambda rule, flat: False)
+    monkeypatch.setattr("offbeat.model.optimizer.can_fuse", lambda rule, flat: False)
     assert same(trained(DEVICE), on_cpu)
 
 
@@ -505,7 +505,7 @@ def test_a_newcomer_on_the_cpu_gets_the_moments_of_a_fused_rule(clock: Clock) ->
     run, ends = serve_peers(clock, ob.AllReduce(ob.AdamW(0.01, eps=1e-4)), 1), list[Tensor]()
 
     def act(worker: int) -> None:
-        clock.wait_until(lambda: not worker or run.machine.gradients, "the first step")
+        clock.wait_until(lambda: not worker or run.state.gradients, "the first step")
         model = net(CPU if worker else DEVICE)
         with ob.Replica(model, run.server.config.method, rendezvous=run.rendezvous(worker)) as replica:
             if worker:
@@ -535,8 +535,8 @@ def test_a_step_between_exchanges_waits_for_the_device_once(method: ob.Method, o
     kind = {"torch's": torch.optim.SGD, "another library's": Own}.get(optimizer)
     given = kind and kind(model.parameters(), lr=0.01, foreach=False)
     with ob.Replica(model, method, optimizer=given, rendezvous=run.rendezvous(0)) as replica:
-        end = replica.worker._end_gradient
-        replica.worker._end_gradient = lambda *args: (timed.append(fake_device.asked["waits"]), end(*args))
+        end = replica.worker.reporter.end_gradient
+        replica.worker.reporter.end_gradient = lambda *args: (timed.append(fake_device.asked["waits"]), end(*args))
         for step in range(31):
             x, y = data(DEVICE, step)
             (loss := nn.functional.cross_entropy(model(x), y)).backward()

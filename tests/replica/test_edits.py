@@ -456,7 +456,7 @@ def test_a_parameter_that_is_frozen_later_is_not_stepped_by_the_users_optimizer(
             model[0].requires_grad_(False)
             before = model[0].weight.clone()
     assert torch.equal(model[0].weight, before)
-    adapted = replica._binding(ob.methods.LocalSGD())
+    adapted = replica._manager.binding(ob.methods.LocalSGD())
     assert [len(t) for t in adapted.slots(adapted.init(replica.flat.held))] == [len(replica.flat.held)]  # type: ignore[attr-defined]
     replica.leave()
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.replica.emulation import emulating_card
+from offbeat.replica.joining import emulating_card
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.fake_gpus import pretend_cuda
 
@@ -34,7 +34,7 @@ def test_cards_of_nvidia_before_ampere_emulate(monkeypatch, capability, hip, emu
     ],
 )
 def test_such_a_card_is_named_once_if_it_computes_in_bfloat16(clock, monkeypatch, weights, cast, warnings):
-    monkeypatch.setattr("offbeat.replica.emulation.emulating_card", lambda device: "Tesla T4")
+    monkeypatch.setattr("offbeat.replica.joining.emulating_card", lambda device: "Tesla T4")
     run, model = clock.serve(RunConfig(ob.methods.ASGD(lr=0.1))), nn.Sequential(nn.Linear(2, 2, dtype=weights))
     with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
         pickle.loads(pickle.dumps(model))(torch.ones(2, dtype=weights))

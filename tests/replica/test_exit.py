@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
 from offbeat import cli
-from offbeat._base.stopping import Request, Requests
+from offbeat._base.children import Request, Requests
 from offbeat.replica.departure import Departure
 from offbeat.replica.exit import ScriptEnd, _on_sigterm, _process, failed
 from offbeat.replica.model_sync import ModelSync, ModelWriter
@@ -160,7 +160,7 @@ def done_after_leaving(run: ServerThread | VirtualRun) -> int:
     """Wait until worker 0 has left in good order. Returns the number of workers whose work is done."""
     run.wait_until(lambda: "worker 0 has left" in run.log_lines or "worker 0 is lost" in run.log_lines, "its end")
     assert "worker 0 has left" in run.log_lines
-    return len(run.server.machine.lifecycle.finished)
+    return len(run.server.state.lifecycle.finished)
 
 
 def typo_before(model: nn.Module, replica: ob.Replica) -> None:
@@ -229,7 +229,7 @@ def test_whether_a_worker_is_done_at_the_end_of_its_script(
     run = start_server(clock.serve)
     model, replica = worker(run)
     script(model, replica)
-    replica._guard._exit()  # as Python calls it
+    replica._manager.guard._exit()  # as Python calls it
     assert done_after_leaving(run) == done
 
 
@@ -258,8 +258,8 @@ def ends_after_an_epoch(run: VirtualRun, end: Callable[[ob.Replica], None] = lam
         epochs.append(epoch)
         break
     end(replica)
-    replica._guard._exit()
-    run.clock.wait_until(lambda: not run.machine.sessions, "its end")
+    replica._manager.guard._exit()
+    run.clock.wait_until(lambda: not run.state.sessions, "its end")
     return epochs
 
 
@@ -299,7 +299,7 @@ def test_a_worker_that_joins_after_the_last_epoch_is_done(clock: Clock) -> None:
                     step(model, replica)
                     steps += 1
         assert steps == expected
-    assert run.machine.lifecycle.finished == {0, 1}
+    assert run.state.lifecycle.finished == {0, 1}
     run.join()
 
 
@@ -436,7 +436,7 @@ def test_a_worker_that_has_lost_its_run_exits_quietly(clock: Clock, method: ob.M
 
     with pytest.raises(ConnectionError, match=r"cannot connect to .*; gave up after 0.1 s"):
         train()
-    replica._guard._exit()
+    replica._manager.guard._exit()
     assert replica.worker.left
 
 
@@ -528,7 +528,7 @@ def test_the_status_of_a_stopped_worker_makes_its_engine_replace_it(
         monkeypatch.setenv(name, value)
     model = nn.Linear(1, 1)
     replica = ob.Replica(model, ob.methods.ASGD())
-    monkeypatch.setattr(replica._guard, "terminating", lambda: True)
+    monkeypatch.setattr(replica._manager.guard, "terminating", lambda: True)
     for _ in ("the step that leaves", "a later one"):
         model(torch.ones(1)).backward()
         with pytest.raises(SystemExit) as end:
@@ -546,7 +546,7 @@ def test_a_stopped_worker_that_loses_its_run_ends_with_its_stop_status(
     monkeypatch.setenv("OFFBEAT_STOP_STATUS", "75")
     model = nn.Linear(1, 1)
     replica = ob.Replica(model, ob.methods.ASGD())
-    monkeypatch.setattr(replica._guard, "terminating", lambda: is_stopped)
+    monkeypatch.setattr(replica._manager.guard, "terminating", lambda: is_stopped)
     monkeypatch.setattr(replica.worker, "step", lose)
     model(torch.ones(1)).backward()
     with pytest.raises(SystemExit if is_stopped else ob.errors.LinkLost, match="75" if is_stopped else "disconnected"):
@@ -614,7 +614,7 @@ def stepped_replica() -> ob.Replica:
 @pytest.mark.skipif(sys.platform == "win32", reason="only Macs have such a device")
 def test_a_script_is_held_still_while_a_stop_reads_a_device_that_allows_one_thread(on_one_thread: list[str]) -> None:
     log, replica = on_one_thread, stepped_replica()
-    (stop := threading.Thread(target=_process._leave, args=(replica._guard, TEST_TIMEOUT))).start()
+    (stop := threading.Thread(target=_process._leave, args=(replica._manager.guard, TEST_TIMEOUT))).start()
     while stop.is_alive():
         log.append("computes")
         time.sleep(0.001)
@@ -627,7 +627,7 @@ def test_a_stop_reads_no_such_device_if_the_script_cannot_be_held(
 ) -> None:
     with ThreadPoolExecutor(1) as script:  # only the main thread runs signal handlers
         replica = script.submit(stepped_replica).result()
-        _process._leave(replica._guard, TEST_TIMEOUT)
+        _process._leave(replica._manager.guard, TEST_TIMEOUT)
     assert on_one_thread == []
     assert replica.worker.left
     assert "worker 0 sends and saves nothing more" in caplog.text
@@ -733,7 +733,7 @@ def test_forked_workers_leave_when_their_process_ends(processes: Processes, serv
     assert processes.wait(process) == 0, processes.output(process)
     assert "[0, 1]" in processes.output(process)
     wait_until(lambda: sum("has left" in line for line in run.log_lines) == 3, f"the end of all: {run.log_lines}")
-    assert len(run.server.machine.lifecycle.finished) == 1
+    assert len(run.server.state.lifecycle.finished) == 1
 
 
 LOADS = """

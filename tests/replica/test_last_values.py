@@ -85,7 +85,7 @@ WAYS_OUT = {
     "finish": lambda script: script.replica.finish(),
     "leave": lambda script: script.replica.leave(),
     "with": end_of_with,
-    "exit": lambda script: script.replica._guard._exit(),
+    "exit": lambda script: script.replica._manager.guard._exit(),
 }
 
 

@@ -27,7 +27,7 @@ def test_no_worker_finishes_a_refused_run_even_if_its_script_catches_the_error(c
                 step(replica)
                 if worker == finder and k == 3:
                     with contextlib.suppress(ValueError):
-                        replica.passes.refuse("its sum is wrong")
+                        replica.passes.host.refuse("its sum is wrong")
 
     def script(worker):
         with pytest.raises(ob.RunRefused, match=f"^the run is refused: worker {finder}: its sum is wrong$") as caught:
@@ -36,7 +36,7 @@ def test_no_worker_finishes_a_refused_run_even_if_its_script_catches_the_error(c
 
     assert clock.map(script, range(2)) == [Status.RUN_REFUSED] * 2
     run.join()
-    assert run.machine.leases.used < 1000
+    assert run.state.leases.used < 1000
     assert "its sum is wrong" in run.trace().verdict
 
 
@@ -44,12 +44,12 @@ def test_a_script_can_lift_one_kind_of_refusal_and_a_lone_worker_needs_not(clock
     monkeypatch.setattr(per_worker, "accepted", set())
     for lone in None, clock.serve(RunConfig(METHODS["automatic"], workers=1), "lone"):
         with join(lone) as replica:
-            replica.passes.refuse_partial("sum", "its sum is wrong")
+            replica.passes.host.refuse_partial("sum", "its sum is wrong")
     replica = join(clock.serve(RunConfig(METHODS["automatic"], workers=2)))
     ob.per_worker("gather")
-    replica.passes.refuse_partial("gather", "its gather is wrong")
+    replica.passes.host.refuse_partial("gather", "its gather is wrong")
     with pytest.raises(ob.RunRefused, match=r'its sum is wrong.*offbeat.per_worker\("sum"\)'):
-        replica.passes.refuse_partial("sum", "its sum is wrong")
+        replica.passes.host.refuse_partial("sum", "its sum is wrong")
     with pytest.raises(ValueError, match="kind = 'sums': must be one of barrier"):
         ob.per_worker("sums")
 

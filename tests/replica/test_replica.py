@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 import offbeat as ob
 from offbeat.core.loops import Ask, Collect, Gradient, Node, loop
 from offbeat.core.server import ParameterServer
-from offbeat.model.flat import Flat
+from offbeat.model.layout import Flat
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.lease_book import Stage
 from tests.support.bowl import same
@@ -39,8 +39,8 @@ class Pair:
 
     @property
     def visits(self) -> int:
-        assert self.run.machine.server is not None
-        return self.run.machine.server.version
+        assert self.run.state.mode.model.server is not None
+        return self.run.state.mode.model.server.version
 
     def finish(self) -> None:
         """End the run, and check that both models and the server have the same parameters."""
@@ -48,7 +48,7 @@ class Pair:
         self.replica.leave()
         wait_for_end(self.run)
         assert same(self.run.x(), vector(self.plain))
-        assert self.run.machine.records.refused == 0
+        assert self.run.state.records.refused == 0
 
 
 @pytest.fixture
@@ -204,7 +204,7 @@ def test_a_gradient_scaler_accepts_a_replica(clock: Clock, clipped: bool) -> Non
     assert pair.visits == 10
     pair.replica.leave()
     wait_for_end(pair.run)
-    assert pair.run.machine.records.refused == 0
+    assert pair.run.state.records.refused == 0
 
 
 def test_each_worker_keeps_its_own_buffers(clock: Clock) -> None:
@@ -355,7 +355,7 @@ def test_a_restarted_worker_continues_where_the_run_is(clock: Clock) -> None:
     assert len(batches(first)) == 6
     begun = batches(first, stop=4)
     assert len(begun) == 4
-    first._guard._system.kill()
+    first._manager.guard._system.kill()
     second = ob.Replica(net(), rendezvous=run.rendezvous(0))
     rest = batches(second)
     assert len(rest) == 1
@@ -374,7 +374,7 @@ def test_a_replica_that_rejoins_between_steps_gets_new_parameters(clock: Clock) 
     run = clock.serve(config(ob.methods.ASGD(lr=0.5), None, workers=1))
     replica = ob.Replica(net(), rendezvous=run.rendezvous(0))
     for number, (x,) in enumerate(replica.shard(loader())):
-        held = run.machine.leases.held_by(0)
+        held = run.state.leases.held_by(0)
         assert held[1:] == [
             ticket.lease for ticket in replica.worker.book.at(Stage.QUEUED)
         ]  # all except the one in use
@@ -382,9 +382,9 @@ def test_a_replica_that_rejoins_between_steps_gets_new_parameters(clock: Clock) 
         replica.model(x).square().mean().backward()
         if number == 2:  # the connection breaks between steps, and the model changes
             run.cut(0)
-            clock.wait_until(lambda: not run.machine.sessions, "the end of the incarnation")
-            state = run.machine.server.state
-            run.machine.server.state = state._replace(x=state.x + 1)
+            clock.wait_until(lambda: not run.state.sessions, "the end of the incarnation")
+            state = run.state.mode.model.server.state
+            run.state.mode.model.server.state = state._replace(x=state.x + 1)
             continue
         replica.step()
     assert replica.worker.joins == 2

@@ -80,19 +80,19 @@ def test_a_snapshot_has_the_place_of_a_stream_and_notes() -> None:
     run.answer(1, AskPlace(stream))
     run.answer(1, WriteNote("best", "a"))
     assert "not kept" in run.answer(1, WriteNote("best", MAX_NOTE * "b")).bulletin.warning
-    run.leases.use(1, run.leases.take(1, 4).leases[1::2])
-    resumed.load(run.state())
+    run.leases.use(1, run.granter.take(1, 4).leases[1::2])
+    resumed.load_state_dict(run.state_dict())
     resumed.join(2)
     place = resumed.answer(2, AskPlace(stream._replace(first=0)))
     assert place.first == 7
-    assert list(resumed.leases.take(2, 3).leases) == [Lease(0, 1, index) for index in (0, 2, 4)]
+    assert list(resumed.granter.take(2, 3).leases) == [Lease(0, 1, index) for index in (0, 2, 4)]
     assert resumed.answer(2, ReadNote("best")).text == "a"
 
 
 def test_a_resumed_run_refuses_another_order() -> None:
     leases, resumed = Leases(), Leases()
-    leases.open(0, Opening(0, 0, 5, "loader a"))
-    resumed.load(leases.state())
+    Dispatcher(leases).opener.open(0, Opening(0, 0, 5, "loader a"))
+    resumed.load_state_dict(leases.state_dict())
     resumed.join(0)
     resumed.join(1)
     assert "another order" in Dispatcher(resumed).answer(0, LeaseRequest(Opening(0, 0, 5, "loader b"))).bulletin.refused
@@ -257,10 +257,10 @@ def test_the_time_that_a_worker_was_out_of_the_run_is_no_wait(clock: Clock) -> N
                 replica.step()
 
     started = clock.start(script)
-    run.wait_until(lambda: run.machine.gradients, "a step")
+    run.wait_until(lambda: run.state.gradients, "a step")
     rendezvous.system.pause(30.0)
     started.result()
-    assert run.machine.joins[0] == 2
+    assert run.state.run.joins[0] == 2
     assert max(waited for *_, waited in run.trace().times()) < 1.0
 
 

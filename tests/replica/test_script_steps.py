@@ -228,7 +228,7 @@ def test_optimizer_states_are_averaged_entry_by_entry(name: str, clock: Clock) -
                 if isinstance(value, Tensor) and value.shape == p.shape and entry != "step"
             }
 
-        rule = replica._binding.rule
+        rule = replica._manager.binding.rule
         assert rule is not None
         take = rule.take
 

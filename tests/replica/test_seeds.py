@@ -11,7 +11,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.errors import RunRefused
-from offbeat.replica.seeds import seed_streams
+from offbeat.replica.joining import seed_streams
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.records import IN_A_ROW, DuplicateDetector
 from offbeat.runtime.rendezvous import Rendezvous

@@ -9,12 +9,12 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core.server import ParameterServer
+from offbeat.kernels.encoding import rounded
 from offbeat.kernels.home import Home
-from offbeat.kernels.rounding import rounded
-from offbeat.model.block_parameters import BlockParameters
+from offbeat.model.parameters import BlockParameters
 from offbeat.replica import weights_state as weights_state
 from offbeat.replica.exit import _process
-from offbeat.replica.last_values import WATCHED
+from offbeat.replica.weights_state import WATCHED
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.optim.test_scaling import Operations
 
@@ -98,7 +98,7 @@ def test_other_weights_are_not_sent_and_the_round_is_repeated(clock, data, way, 
             if i == 7 and way == "stop":
                 with monkeypatch.context() as patch:  # another thread makes the worker leave
                     patch.setattr(weights_state, "threading", SimpleNamespace(get_ident=lambda: -1))
-                    _process._leave(first.replica._guard, 5.0)
+                    _process._leave(first.replica._manager.guard, 5.0)
             elif i == 7 and way == "leave":
                 first.replica.leave(done=False)
             if i == 7:
@@ -106,7 +106,7 @@ def test_other_weights_are_not_sent_and_the_round_is_repeated(clock, data, way, 
 
     with pytest.raises(torch.OutOfMemoryError):
         first.train(evaluate)
-    clock.wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.state.sessions, "its end")
     (second := Script(run)).train()
     assert is_whole(run)
     assert (7 in second.trained) == ("are repeated" in caplog.text) == isinstance(first.replica.flat, BlockParameters)
@@ -124,7 +124,7 @@ def test_an_interrupt_between_two_steps_saves_each_step_even_after_an_evaluation
 
     with pytest.raises(KeyboardInterrupt):
         first.train(evaluate)
-    clock.wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.state.sessions, "its end")
     (second := Script(run)).train()
     assert is_whole(run)
     assert second.trained == list(range(8, STEPS))
@@ -149,7 +149,7 @@ def test_nothing_is_exchanged_while_the_script_has_other_weights(clock, data, us
             if i == 7:
                 evaluate(i)
         evaluate(i)
-    assert replica._sync.values is None
+    assert replica._manager.sync.values is None
     assert is_whole(run)
 
 
@@ -184,7 +184,7 @@ def test_an_error_in_a_step_loses_nothing(clock, monkeypatch, place, is_caught):
                 script.replica.zero_grad()
                 script.step(i)  # as a script does that tries again with a smaller batch
     if not is_caught:
-        clock.wait_until(lambda: not run.machine.sessions, "its end")
+        clock.wait_until(lambda: not run.state.sessions, "its end")
         (script := Script(run)).train()
     assert errors == 1
     assert is_whole(run)

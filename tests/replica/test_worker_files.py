@@ -8,7 +8,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.replica import worker_files
-from offbeat.replica.optim.state import load_state
+from offbeat.replica.optim.inspection import load_state
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support import fake_device
 from tests.support.optimizers import MastersInState
@@ -88,7 +88,7 @@ def test_a_run_that_is_stopped_twice_has_the_bits_of_a_plain_loop(clock, tmp_pat
     run = clock.serve(config := RunConfig(METHOD, beat=0.05))
     for until in (12, 25):
         Script(kind, dtype).join(run, tmp_path / "own").train(until)
-        clock.wait_until(lambda run=run: not run.machine.sessions, "its end")
+        clock.wait_until(lambda run=run: not run.state.sessions, "its end")
         if is_resumed:
             run.stop()
             run = clock.serve(config, resume=True)
@@ -101,7 +101,7 @@ def test_a_run_that_is_stopped_twice_has_the_bits_of_a_plain_loop(clock, tmp_pat
 def test_a_worker_that_is_stopped_while_it_waits_for_a_lost_host_saves_its_files(clock, tmp_path, each_size):
     run = clock.serve(RunConfig(ob.AddedMoves(seconds=0.5), has_invitation=True, beat=0.05))
     script = Script().join(run, tmp_path / "own")
-    process = script.replica._guard._system
+    process = script.replica._manager.guard._system
 
     def train():
         for i in range(STEPS):
@@ -125,7 +125,7 @@ def test_the_average_survives_a_crash(clock, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(worker_files.WorkerFiles, "save", lambda *args: None)
         Script().join(run, tmp_path).train(25)
-    clock.wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.state.sessions, "its end")
     again = Script().join(run, tmp_path)
     assert int(again.average.n_averaged) == 25
     again.train()
@@ -134,7 +134,7 @@ def test_the_average_survives_a_crash(clock, tmp_path, monkeypatch):
 def test_the_older_average_is_the_result_although_its_process_is_younger(clock, tmp_path):
     run = clock.serve(RunConfig(METHOD, workers=2, beat=0.05))
     Script().join(run, tmp_path).train(30)
-    clock.wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.state.sessions, "its end")
     guest = Script()
     guest.replica = ob.Replica(guest.model, optimizer=guest.optimizer, rendezvous=run.rendezvous(1), watchdog=False)
     guest.average = guest.replica.moving_average(DECAY)
@@ -149,7 +149,7 @@ def test_files_that_do_not_fit_are_not_used(clock, tmp_path, change, caplog):
     caplog.set_level(logging.INFO, "offbeat")
     run = clock.serve(RunConfig(METHOD, beat=0.05))
     Script().join(run, tmp_path / "own").train(12)
-    clock.wait_until(lambda: not run.machine.sessions, "its end")
+    clock.wait_until(lambda: not run.state.sessions, "its end")
     if change == "another run":
         run = clock.serve(RunConfig(METHOD, beat=0.05), folder="other")
     elif change == "another optimizer":  # only a new launch may change it
@@ -170,7 +170,7 @@ def test_a_folder_that_cannot_be_written_does_not_keep_a_worker_from_leaving(clo
     run = clock.serve(RunConfig(METHOD, beat=0.05))
     Script().join(run, tmp_path / "file").train(12)
     assert "a restart would lack the optimizer's state" in caplog.text
-    clock.wait_until(lambda: run.machine.leases.used == 13, "its steps")
+    clock.wait_until(lambda: run.state.leases.used == 13, "its steps")
 
 
 def test_a_state_from_the_cpu_gets_the_step_counts_that_a_fused_optimizer_needs():

@@ -5,7 +5,7 @@ import pytest
 import offbeat as ob
 from offbeat.experiment.excerpt import read_bounded
 from offbeat.report import load, page
-from offbeat.report.shares import shares_of
+from offbeat.report.run_pictures import shares_of
 from offbeat.watch.status import RunStatus
 from tests.shared_steps.test_script import Team
 

@@ -9,7 +9,7 @@ import torch
 
 import offbeat as ob
 from offbeat.cli import main
-from offbeat.core.rates import rate_of
+from offbeat.core.lr import lr_of
 from offbeat.reproduce import STUDIES, cifar
 from offbeat.reproduce.arms import Arm
 from offbeat.reproduce.results import name_of
@@ -24,7 +24,7 @@ CIFAR = STUDIES["cifar"]
 @pytest.mark.parametrize(("scale", "epochs"), [("laptop", 60), ("paper", 160)])
 def test_dana_warms_up_for_five_epochs_and_lowers_its_rate_twice(scale, epochs):
     arm = CIFAR.at(scale).arms({})[0]
-    rates = [rate_of(arm.scheduled())(391 * epoch) for epoch in (0, 5, epochs // 2, epochs * 3 // 4)]
+    rates = [lr_of(arm.scheduled())(391 * epoch) for epoch in (0, 5, epochs // 2, epochs * 3 // 4)]
     assert (arm.label, arm.gradients) == ("DANA", 391 * epochs)
     assert rates == pytest.approx([0.1 / 16, 0.1, 0.01, 0.001], rel=0.01)
 
@@ -56,7 +56,7 @@ def test_the_residual_network_runs_once_with_what_the_convnet_has_chosen():
 
     CIFAR.complete("laptop", [100], run)
     final = [m for grids in stages for g in grids if not isinstance(g.task, HeldOut) for m in g.lineup.values()]
-    assert [(m.beta, rate_of(m).peak) for m in final if type(m) is ob.SlowMo] == [(0.7, 3.2)]
+    assert [(m.beta, lr_of(m).peak) for m in final if type(m) is ob.SlowMo] == [(0.7, 3.2)]
     assert [len(CIFAR.awaited([key for g in stages[k] for key in g.keys])) for k in (0, -1)] == [3, 0]
 
 
@@ -83,7 +83,7 @@ def test_a_run_that_learns_nothing_is_ended_and_keeps_its_curve(tmp_path, lr, fa
 def test_a_study_at_paper_scale_first_says_how_long_its_missing_runs_take(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(STUDIES, "tiny", Tiny())
     monkeypatch.setattr(
-        "offbeat.reproduce.duration.median", lambda times: 150.0
+        "offbeat.reproduce.study.median", lambda times: 150.0
     )  # so that a run of 24 gradients takes an hour
     for seeds, expected in ("1", "4 runs to do. Expect about 4 hours"), ("3", "8 runs to do. Expect about 8 hours"):
         assert (

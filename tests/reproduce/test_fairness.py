@@ -7,10 +7,10 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.core.rates import rate_of, with_rate
+from offbeat.core.lr import lr_of, with_lr
 from offbeat.reproduce import STUDIES, cifar, dana, gap_aware, gem, jin
-from offbeat.reproduce.arms import Arm
-from offbeat.reproduce.paper_study import ONE, seconds_to
+from offbeat.reproduce.arms import ONE, Arm
+from offbeat.reproduce.paper_study import seconds_to
 from offbeat.reproduce.tasks import Controlled, counted
 from offbeat.reproduce.verdicts import FAILS, HOLDS, UNDECIDED, Claim, Criterion
 from tests.reproduce.runs import made_up, reproduce
@@ -139,7 +139,7 @@ def test_a_cell_equals_a_plain_simulation(tmp_path, method, steps):
     arm = Arm("arm", method, task, ob.Cluster(4), 64, 0.1, warmup=0.25)
     (outcome,) = reproduce(arm.missing({}, [5]), tmp_path).values()
     lr = 0.1 * ob.Warmup(steps // 4, start=1 / 4) * ob.MultiStep((steps // 2, 3 * steps // 4))
-    run = ob.simulate(with_rate(method, lr), replace(task, seed=5), ob.Cluster(4), gradients=64, seed=5)
+    run = ob.simulate(with_lr(method, lr), replace(task, seed=5), ob.Cluster(4), gradients=64, seed=5)
     assert {name: outcome.figures[name] for name in run.figures} == pytest.approx(run.figures, rel=1e-9)
     assert run.figures["validation_loss"] != run.figures["loss"]
 
@@ -163,7 +163,7 @@ def late_step(method, workers=5, visits=400):
     for k in range(visits):
         before = method.master(state)
         state, own[k % workers], _ = method.serve(state, own[k % workers], torch.ones_like(before))
-    return float(before - method.master(state)) / rate_of(method)
+    return float(before - method.master(state)) / lr_of(method)
 
 
 @pytest.mark.parametrize(
@@ -203,6 +203,6 @@ EXCHANGING |= {f"{label} on CIFAR-10": method for label, method in cifar.JINS.it
 
 @pytest.mark.parametrize("label", EXCHANGING)
 def test_the_workers_of_a_baseline_learn_from_each_other(label):
-    run = ob.simulate(with_rate(EXCHANGING[label], 0.1), OneTeacher(), ob.Cluster(2), gradients=120)
+    run = ob.simulate(with_lr(EXCHANGING[label], 0.1), OneTeacher(), ob.Cluster(2), gradients=120)
     losses = [event.loss for event in run.trace if event.worker == 1]
     assert losses[-1] < losses[0] / 2

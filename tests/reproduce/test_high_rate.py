@@ -5,9 +5,9 @@ import math
 import pytest
 
 import offbeat as ob
-from offbeat.core.rates import rate_of
+from offbeat.core.lr import lr_of
 from offbeat.reproduce import STUDIES
-from offbeat.reproduce.high_rate import at_high_rate, place, standings
+from offbeat.reproduce.cifar import at_high_rate, place, standings
 from tests.reproduce.runs import made_up
 
 pytestmark = pytest.mark.quick
@@ -37,7 +37,7 @@ def test_a_lead_needs_two_percent():
 def test_only_evaluations_at_the_first_rate_count(scale):
     for arm in JIN.at(scale).arms({}):
         count = len(at_high_rate(arm, run(1, [1] * arm.evaluations)))
-        steps, rate = arm.method.horizon(arm.gradients, arm.workers), rate_of(arm.scheduled())
+        steps, rate = arm.method.horizon(arm.gradients, arm.workers), lr_of(arm.scheduled())
         assert rate(steps * count // arm.evaluations - 1) == pytest.approx(0.1)
         assert count == arm.evaluations or rate(steps * count // arm.evaluations + 1) == pytest.approx(0.01)
 

@@ -16,7 +16,7 @@ from offbeat.cli import main
 from offbeat.experiment import Cell, Grid, Key
 from offbeat.report import canvas, png
 from offbeat.reproduce import STUDIES, Finding, Published, Scale, Study, auto
-from offbeat.reproduce.recipes import RECIPES, Training
+from offbeat.reproduce.auto import RECIPES, Training
 from offbeat.reproduce.study import TITLES, by_workers, over_seeds, seconds_until
 from offbeat.simulator.speedup import stretched
 from offbeat.tasks import Digits, MnistMLP
@@ -224,13 +224,13 @@ def test_dana_learns_but_momentum_at_the_server_fails() -> None:
     """The order that the paper claims, with 16 workers and a short run."""
     if not MnistMLP.data().present:
         pytest.skip("MNIST's files were not found: set OFFBEAT_DATA")
-    from offbeat.core.rates import with_rate
+    from offbeat.core.lr import with_lr
     from offbeat.reproduce.dana import METHODS
 
     torch.set_num_threads(1)
     lr = 0.1 * (ob.Warmup(31, start=1 / 16) * ob.MultiStep((500, 750)))
     accuracy = {
-        name: ob.simulate(with_rate(METHODS[name], lr), MnistMLP(), ob.Cluster(16), gradients=1000).figures["accuracy"]
+        name: ob.simulate(with_lr(METHODS[name], lr), MnistMLP(), ob.Cluster(16), gradients=1000).figures["accuracy"]
         for name in ("NAG-ASGD", "DANA-Zero")
     }
     assert accuracy["NAG-ASGD"] < 0.5

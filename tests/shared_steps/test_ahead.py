@@ -13,11 +13,11 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
 from offbeat._base.throughput import Names
-from offbeat.report.shares import shares_of, shares_over_time
+from offbeat.report.run_pictures import shares_of, shares_over_time
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.dealer import Dealer
-from offbeat.shared_steps.gaps import LIMIT
+from offbeat.shared_steps.lag import LIMIT
 from tests.support.virtual_runs import compute
 from tests.support.world import Link
 from tests.system.twins.pcs import pcs  # noqa: F401

@@ -7,8 +7,8 @@ from offbeat.runtime.protocol.accounts.jobs import Timing, Transit
 from offbeat.shared_steps.auditor import AuditFindings
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.choice import Announcer, Prospect, limits
-from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.measures import Measures
+from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.plan import WorkerSpeed
 from offbeat.shared_steps.times import HelperTimes
 from tests.support.sentences import sentences

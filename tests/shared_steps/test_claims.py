@@ -8,12 +8,11 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.replica.harness import Harness
+from offbeat.integrations.trainers import expect_library_loop
 from offbeat.runtime.protocol.accounts.jobs import JobExtent
 from offbeat.runtime.protocol.wire import frames as f
-from offbeat.shared_steps import claims
-from offbeat.shared_steps.claims import JobCourse, portion
-from offbeat.shared_steps.plan import WorkerSpeed, seconds_in_lockstep, split
+from offbeat.shared_steps import plan
+from offbeat.shared_steps.plan import JobCourse, WorkerSpeed, portion, seconds_in_lockstep, split
 from offbeat.shared_steps.times import ComputeTimes, forecast
 from tests.shared_steps.test_script import Team
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
@@ -121,7 +120,7 @@ def efficiency(faults, workers=2, latency=0.001, link=0.02, **options):
 
 def fix_shares(monkeypatch):
     """Each job then has its whole share from the start."""
-    monkeypatch.setattr(claims, "SHORTEST_PORTION", 1e9)
+    monkeypatch.setattr(plan, "SHORTEST_PORTION", 1e9)
 
 
 @pytest.mark.parametrize(("factor", "length", "latency"), [(2, 1, 0.001), (3, 5, 0.001), (3, 1, 0.04)])
@@ -157,7 +156,7 @@ class Varying(Team):
         replica = self.replica(worker)
         replica.share_steps()
         if self.needs_notice:
-            Harness(replica).announce_last()
+            expect_library_loop(replica).sharing.settings.needs_notice = True
         for micro_batches in replica.shard(torch.linspace(-1, 1, 192 * 40).sin().view(192, 1, 40), accumulate=8):
             self.notices.append((worker, queued := []))
             for x in micro_batches:

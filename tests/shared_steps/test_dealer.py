@@ -10,10 +10,10 @@ import torch
 
 from offbeat.core.tiles import Bits
 from offbeat.runtime.protocol.accounts.jobs import Timing, Transit
+from offbeat.shared_steps.bookkeeping import Ends
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.dealer import Add, Compute, Dealer, Wait
-from offbeat.shared_steps.open_step import Ends
+from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.plan import WorkerSpeed, split, timed
 from offbeat.shared_steps.planner import CloseJobs, Deal, DealAhead
 from offbeat.shared_steps.times import ComputeTimes, HelperTimes, TransitMeter

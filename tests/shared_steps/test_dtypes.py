@@ -65,7 +65,7 @@ def test_such_a_guest_helps_and_ends_with_the_runs_weights(clock, first, second,
     with small_blocks(128) if in_blocks else nullcontext():
         run, main = pair(clock, first, second, ob.AddedMoves(bits=bits), "always")
     assert distance(main, train(None, first)) < error
-    assert run.machine.records.helped[1] > 0.4 * 24
+    assert run.state.records.helped[1] > 0.4 * 24
     assert [notice.text for notice in run.trace().notices if notice.what != "choice"] == []
 
 
@@ -76,7 +76,7 @@ def test_such_a_guest_takes_whole_steps(clock, first, second, in_blocks):
     with small_blocks(128) if in_blocks else nullcontext():
         run, main = pair(clock, first, second, ob.Automatic(), "never", seconds=(1.0, 1.137))
         _, alike = pair(clock, OLD, OLD, ob.Automatic(), "never", port=2, seconds=(1.0, 1.137))
-    assert run.machine.records.steps[1] > 8
+    assert run.state.records.steps[1] > 8
     assert distance(main, alike) < 0.05
 
 

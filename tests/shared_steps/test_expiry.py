@@ -8,11 +8,10 @@ from offbeat.replica.data import helped_pass
 from offbeat.runtime.protocol.accounts.jobs import WeightRead
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.auditor import AuditRecord
-from offbeat.shared_steps.helpers import FIRST_READING, RECENT_READ, Helper
+from offbeat.shared_steps.bookkeeping import FIRST_READING, RECENT_READ, Helper
 from offbeat.shared_steps.script import arrivals, inputs
-from offbeat.shared_steps.script.after_step import RETRY, AfterStep
-from offbeat.shared_steps.script.awaited import AwaitedWeight
-from offbeat.shared_steps.script.backward import BackwardWatch
+from offbeat.shared_steps.script.arrivals import RETRY, AfterStep, AwaitedWeight
+from offbeat.shared_steps.script.job import BackwardWatch
 from offbeat.shared_steps.worker import placement
 from tests.shared_steps.test_ahead import STEPS, Fleet
 from tests.shared_steps.test_dealer import with_helpers

@@ -10,13 +10,13 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 import offbeat as ob
-from offbeat.core.memory import is_out_of_memory
 from offbeat.core.tiles import Bits
+from offbeat.kernels.devices import is_out_of_memory
 from offbeat.replica.exit import ExitGuard
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
+from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.worker import placement
 from offbeat.shared_steps.worker.leading import LeaderEngine
 from offbeat.shared_steps.worker.placement import MemoryUse, Placement
@@ -171,7 +171,7 @@ def test_a_worker_loses_nothing_if_its_device_is_full_when_it_leaves(clock, monk
     own, full = ExitGuard.leave, Filling(granted=0)
     monkeypatch.setattr(ExitGuard, "leave", leave)
     monkeypatch.setattr("offbeat.runtime.worker.frozen.SAMPLE", 16)
-    monkeypatch.setattr("offbeat.model.witness.WHOLE", 16)
+    monkeypatch.setattr("offbeat.model.vitals.WHOLE", 16)
     run, data = Restarts(clock, ob.AddedMoves(bits=32), guests=int(shares), every=1000.0), torch.randn(24, 2, WIDTH)
     if event in ("stop", "fail"):
         run.events[10] = getattr(run, event)
@@ -195,7 +195,7 @@ def test_a_script_that_the_copies_leave_no_room_goes_on_after_one_restart(clock,
             replica.share_steps()
             for micro_batches in replica.shard(data, accumulate=4):
                 for x in micro_batches:
-                    if is_main and replica.global_step >= 3 and replica._sharing.uses_device_memory:
+                    if is_main and replica.global_step >= 3 and replica._manager.sharing.uses_device_memory:
                         raise error
                     model(x.to(model.weight.device)).square().mean().backward()
                 replica.step()

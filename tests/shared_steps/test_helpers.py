@@ -6,8 +6,7 @@ import pytest
 
 from offbeat.shared_steps.auditor import AuditRecord
 from offbeat.shared_steps.backoff import Backoff
-from offbeat.shared_steps.capacity import FIRST_BAN, LONGEST_BAN, Capacity
-from offbeat.shared_steps.helpers import Helper
+from offbeat.shared_steps.bookkeeping import FIRST_BAN, LONGEST_BAN, Capacity, Helper
 
 pytestmark = pytest.mark.quick
 EVENTS = {

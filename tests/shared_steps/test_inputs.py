@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import offbeat as ob
 from offbeat.launcher import copies
-from offbeat.runtime.protocol.accounts.note_table import SENDS_DATA
+from offbeat.runtime.protocol.accounts.notes import SENDS_DATA
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import measures
 from offbeat.shared_steps.dealer import Dealer
@@ -182,14 +182,14 @@ def test_such_a_guest_is_refused_by_a_run_with_whole_steps(clock, theirs):
     with pytest.raises(ValueError, match=r"same data|other examples|other minibatches"):
         pair.script(1, theirs)
     main.result()
-    assert pair.run.machine.records.steps.get(1, 0) == 0
+    assert pair.run.state.records.steps.get(1, 0) == 0
 
 
 def test_a_slow_link_does_not_bring_such_a_guest_to_whole_steps(clock):
     clock.world.random_delay = lambda: 0.4
     pair, rows = Pair(clock), ROWS * 5
     torch.testing.assert_close(pair.train(rows, rows[::-1]), pair.script(None, rows))
-    assert pair.run.machine.records.steps == {0: 240}
+    assert pair.run.state.records.steps == {0: 240}
 
 
 def test_random_masks_travel_so_the_run_is_the_lone_one(clock):
@@ -312,7 +312,7 @@ def test_a_run_that_has_kept_its_data_local_goes_on_doing_so(clock, earlier):
     pair = Pair(clock)
     pair.script(0, until=5, local_data=earlier == "flag")
     if earlier == "release":
-        del pair.run.machine.dispatcher.notes.texts[SENDS_DATA.key]
+        del pair.run.state.dispatcher.notes.texts[SENDS_DATA.key]
     pair.train()
     assert pair.loaded[1] > 100
 
@@ -347,10 +347,10 @@ def test_a_restarted_main_worker_with_other_data_stops_until_its_user_accepts_th
     for _ in range(2):
         with pytest.raises(ValueError, match=r"has prepared other training data .* set a seed .* --data-may-differ"):
             pair.script(0, other)
-    assert pair.run.machine.records.steps == {0: until}
+    assert pair.run.state.records.steps == {0: until}
     pair.script(0, other, data_may_differ=True)
-    assert pair.run.machine.records.steps[0] > until
-    assert pair.run.machine.leases.is_exhausted
+    assert pair.run.state.records.steps[0] > until
+    assert pair.run.state.leases.is_exhausted
 
 
 def test_a_refused_restart_loses_nothing(clock):

@@ -7,9 +7,16 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.methods.look_ahead import look_ahead
-from offbeat.shared_steps.gaps import FIRST_INTERVAL, HUGE, LIMIT, GradientErrorGuard, gradient_error_between
-from offbeat.shared_steps.lag import Lag, lag_wish
+from offbeat.core.descent import look_ahead
+from offbeat.shared_steps.lag import (
+    FIRST_INTERVAL,
+    HUGE,
+    LIMIT,
+    GradientErrorGuard,
+    Lag,
+    gradient_error_between,
+    lag_wish,
+)
 from offbeat.shared_steps.plan import MAIN, WorkerSpeed, seconds_ahead, split, split_ahead
 from tests.shared_steps.test_simulated import Wide, small_buckets  # noqa: F401
 

@@ -13,9 +13,8 @@ from offbeat.kernels.vector import Vector, dense
 from offbeat.methods.added_moves import codecs as whole
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
-from offbeat.shared_steps.pieces import Packer
+from offbeat.shared_steps.pieces import Packer, PackerPair
 
 SHAPES = [(16, 70), (70, 16), (33,), (), (0, 4), (3, 5, 2, 2), (90, 41), (2, 3000), (16, 70), (20, 130)]
 ERRORS = {Bits.DENSE: 0.0, Bits.SIXTEEN: 5e-5, Bits.EIGHT: 0.01, Bits.FOUR: 0.16, Bits.TERNARY: 0.5}

@@ -14,8 +14,8 @@ from offbeat.kernels.vector import dense
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.buckets import BucketLayout
-from offbeat.shared_steps.codings import PackerPair
 from offbeat.shared_steps.messages import BucketPiece, Mirror
+from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.script.arrivals import WeightArrivals
 from offbeat.shared_steps.worker.helping import HelperEngine
 from tests.support import fake_device

@@ -20,7 +20,7 @@ from torch.utils.checkpoint import checkpoint
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.shared_steps import buckets, claims
+from offbeat.shared_steps import buckets, plan
 from offbeat.shared_steps.measures import Measures
 from offbeat.shared_steps.messages import Mirror, Remainder
 from offbeat.shared_steps.plan import WorkerSpeed
@@ -226,7 +226,7 @@ class Pair:
             Measures, "speeds", lambda _, helpers, *__, **___: dict.fromkeys([0, *helpers], WorkerSpeed(1.0))
         )
         # At these feigned speeds, a job would grow by claims, whose race with the main worker would decide the shares.
-        monkeypatch.setattr(claims, "SHORTEST_PORTION", math.inf)
+        monkeypatch.setattr(plan, "SHORTEST_PORTION", math.inf)
         follow, pack, wait, early = Mirror.follow, Remainder.pack, HelperEngine.await_weights, HelperEngine.send_early
 
         def counting(name, function, when=lambda *_: True):
@@ -272,7 +272,8 @@ class Pair:
             model.step = replica.global_step
             if worker == 0 and not self.counts["helped"]:
                 wait_until(
-                    lambda: replica.worker.remote.host.news or replica._sharing._leader.dealer.helpers, "the helper"
+                    lambda: replica.worker.remote.host.news or replica._manager.sharing._leader.dealer.helpers,
+                    "the helper",
                 )
             for x in micro_batches:
                 if worker == 0:

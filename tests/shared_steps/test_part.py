@@ -9,13 +9,12 @@ import numpy
 import pytest
 import torch
 
-from offbeat.core.copies import copy_of
+from offbeat.core.tree import copy_of
 from offbeat.runtime.protocol.accounts.jobs import HelperJob, JobExtent
 from offbeat.runtime.protocol.accounts.minibatches import Lease
-from offbeat.shared_steps.claims import JobCourse
+from offbeat.shared_steps.plan import JobCourse
 from offbeat.shared_steps.script.job import passes_of
-from offbeat.shared_steps.script.micro_batches import MicroBatches
-from offbeat.shared_steps.script.part import MicroPass, StepPart, whole_step
+from offbeat.shared_steps.script.micro_batches import MicroBatches, MicroPass, StepPart, whole_step
 
 pytestmark = pytest.mark.quick
 Pair = namedtuple("Pair", "x marks")

@@ -11,7 +11,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.errors import RunRefused
-from offbeat.model.block_parameters import parameters_of
+from offbeat.model.parameters import parameters_of
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.shared_steps import pieces
@@ -69,7 +69,7 @@ class Team:
 
     @property
     def steps(self):
-        return self.run.machine.records.steps
+        return self.run.state.records.steps
 
     def has_said(self, words):
         return sum(words in text for text in self.run.notices()) == 1
@@ -105,8 +105,8 @@ def test_the_host_loads_its_kernels_before_the_first_step_and_only_for_shared_st
     team, load, steps = Team(clock, ob.AddedMoves(bits=8), wish), Packer.kernels, []
 
     def kernels(packer, *device):
-        if packer is team.run.machine.shared.packers.weight_deltas:
-            steps.append(team.run.machine.shared.is_leading or team.steps.get(0, 0))
+        if packer is team.run.state.mode.shared.packers.weight_deltas:
+            steps.append(team.run.state.mode.shared.is_leading or team.steps.get(0, 0))
         return load(packer, *device)
 
     monkeypatch.setattr(pieces, "COMPILED", 100)

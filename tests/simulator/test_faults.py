@@ -21,7 +21,7 @@ import offbeat as ob
 from offbeat import Crash, Crashes, Join, Loss, Network, Partition, Straggler
 from offbeat.core.gossip import PushGossipMethod, RoundGossipMethod
 from offbeat.core.loops import SERVER
-from offbeat.core.rates import with_rate
+from offbeat.core.lr import with_lr
 from offbeat.methods import ASGD, EASGD, AllReduce, PushGossip
 from offbeat.names import read
 from offbeat.simulator.network import NetworkTraffic
@@ -45,7 +45,7 @@ def stable(cls: type[ob.Method]) -> ob.Method:
     """The method with its defaults, and a learning rate at which no method diverges."""
     short = {"period": 4, "overtime": 0} if cls is ob.methods.SparseLoCo else {}  # else a run has hardly an exchange
     busy = {"use_all": True} if cls is ob.AddedMoves else {}  # else workers stand by on these slow links
-    return with_rate(cls(**short, **busy), 0.01)
+    return with_lr(cls(**short, **busy), 0.01)
 
 
 @cache
@@ -113,7 +113,7 @@ def test_faults_change_a_run(cls: type[ob.Method]) -> None:
 def test_methods_learn_although_workers_crash_and_join_again(cls: type[ob.Method]) -> None:
     """With a crash per 200 gradients and a downtime of 10 s. Workers take gradients after they have joined again."""
     run = ob.simulate(
-        with_rate(cls(), 0.02),
+        with_lr(cls(), 0.02),
         quadratic := ob.tasks.Quadratic(),
         ob.Cluster(4, SPEED, network=Network(1e-3, 1e6), faults=(Crashes(1 / 200, 10.0),)),
         gradients=300,

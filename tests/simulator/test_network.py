@@ -17,14 +17,14 @@ import offbeat as ob
 from offbeat import Crash, Join, Leave, Link, Network
 from offbeat.core.gossip import PushGossipMethod, RoundGossipMethod
 from offbeat.core.loops import SERVER
+from offbeat.core.lr import with_lr
 from offbeat.core.periodic import PeriodicMethod
-from offbeat.core.rates import with_rate
 from offbeat.core.topology import Complete, Exponential, RandomPeer, Ring
 from offbeat.methods import ADPSGD, ASGD, DPSGD, OSGP, SGP, SSP, AllReduce, BackupWorkers, GoSGD, PullGossip, PushGossip
 from offbeat.names import read
 from offbeat.simulator.clock import Clock
 from offbeat.simulator.network import NetworkTraffic
-from offbeat.simulator.reductions import Reductions
+from offbeat.simulator.peers import Reductions
 from offbeat.simulator.simulation import Simulation
 from offbeat.simulator.transport import Transport
 from tests.support.bowl import Bowl, same
@@ -47,7 +47,7 @@ def stable(cls: type[ob.Method]) -> ob.Method:
     """The method with its defaults, except for a learning rate at which no method diverges."""
     short = {"period": 4, "overtime": 0} if cls is ob.methods.SparseLoCo else {}  # else a run has hardly an exchange
     busy = {"use_all": True} if cls is ob.AddedMoves else {}  # else workers stand by on these slow links
-    return with_rate(cls(**short, **busy), 0.01)
+    return with_lr(cls(**short, **busy), 0.01)
 
 
 def simulate(

@@ -3,9 +3,8 @@
 import pytest
 
 from offbeat.runtime.protocol.hosting.save_schedule import LONGEST, SaveSchedule, daily_use, usual_interval
-from offbeat.storage.migrations.context import RunContext
-from offbeat.storage.migrations.snapshots import upgrade_8
-from offbeat.storage.restore_point import SavedState, saved_state, setback
+from offbeat.storage.lineage import SavedState, saved_state, setback
+from offbeat.storage.migrations.snapshots import RunContext, upgrade_8
 
 pytestmark = pytest.mark.quick
 

@@ -31,7 +31,11 @@ class Guest:
 
 def test_no_part_leaves_between_a_gradient_and_the_next_jobs_or_before_a_receipt():
     guest = Guest()
-    for frame in f.GradientPiece(1, 0, Bits.FOUR, 0), f.Publish(0, 1, Bits.FOUR, [1]), f.MovePiece(1, 0, Bits.FOUR, 0):
+    for frame in (
+        f.GradientPiece(1, 0, Bits.FOUR, 0),
+        f.Publish(0, 1, Bits.FOUR, [1]),
+        f.WeightDeltaPiece(1, 0, Bits.FOUR, 0),
+    ):
         guest.sends(frame)
         guest.now += 1.5
         assert not guest.due()

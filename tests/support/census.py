@@ -80,16 +80,16 @@ def use_small_blocks(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
     monkeypatch.setattr(blocks, "BLOCK", size)
     monkeypatch.setattr(blocks, "LARGE", 4 * size)
     monkeypatch.setattr(devices, "PIECE", 2)
-    for name in "kernels.batch.ROWS", "kernels.direct.ROWS", "kernels.cores.BATCH":  # a real model has far more blocks
+    for name in "kernels.batch.ROWS", "kernels.home.ROWS", "kernels.cores.BATCH":  # a real model has far more blocks
         monkeypatch.setattr(f"offbeat.{name}", 1)
-    monkeypatch.setattr("offbeat.runtime.net.feed.AHEAD", 2)
+    monkeypatch.setattr("offbeat.runtime.net.outbox.AHEAD", 2)
     monkeypatch.setattr(pages, "SMALL", pages.SLAB)
     monkeypatch.setattr("offbeat.host.host.MIN_STAGING", 0)
     monkeypatch.setattr("offbeat.runtime.net.staging.SLOW", float("inf"))  # on a busy machine, any connection is slow
-    monkeypatch.setattr("offbeat.model.block_parameters.COLUMNS", 3)
+    monkeypatch.setattr("offbeat.model.parameters.COLUMNS", 3)
     monkeypatch.setattr("offbeat.model.vitals.ELEMENTS", size // 16)
-    monkeypatch.setattr("offbeat.model.witness.WHOLE", 8 * size)
-    monkeypatch.setattr("offbeat.model.witness.SAMPLE", size // 16)
+    monkeypatch.setattr("offbeat.model.vitals.WHOLE", 8 * size)
+    monkeypatch.setattr("offbeat.model.vitals.SAMPLE", size // 16)
     monkeypatch.setattr("offbeat.parameter_server.server.GAP_SAMPLE", size // 4)
 
 

@@ -11,7 +11,7 @@ from offbeat.runtime.net.system import System
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.codings import PackerPair
+from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.worker.placement import Placement
 
 BUCKETS, SIZE = 2, 4

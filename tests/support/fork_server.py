@@ -66,7 +66,7 @@ PRELOADED = [
         "offbeat.replica.replica",
         "offbeat.experiment",
     ),
-    *("offbeat.tasks", "offbeat.simulator.presets", "offbeat.simulator.chips"),
+    *("offbeat.tasks", "offbeat.simulator.presets", "offbeat.simulator.speed"),
     *("torch.distributed.run", "torch._dynamo"),  # torch imports _dynamo when the first optimizer is created
     *("filelock", "pytest"),
     "gate",  # the command line knows a class of speeds once it is imported

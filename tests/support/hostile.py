@@ -19,7 +19,7 @@ from offbeat.runtime.protocol.accounts.seats import Program, options_of
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Closed, DeadlinePassed, Opened, Received
 from offbeat.runtime.protocol.wire.framing import NOTHING, Decoder, PayloadPlace
-from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
+from tests.support.host_harness import HostHarness, decode_frames, frame_bytes
 
 TEXTS = ["", "7", "DanaZero()", "__import__('os').mkdir('mine')", "(" * 50, "\0", "ü" * 9, "x" * 3000, "127.0.0.1:1"]
 
@@ -37,7 +37,7 @@ EXAMPLES = (
     f.Guest("pc", 1, Program("1.0", "train.py", "digest", options_of(["--lr", "1"]))), f.News("pc", 1, 30.0, "{}"), f.AskResult(0),
     f.ResultPart(b"part"), f.SetValues(True), f.Outline(b"entries", 1),
     f.HelperJoined(1, False), f.HelperLeft(1), f.Jobs({}), f.JobDone(1, Timing({0: 0.1})), f.JobDropped(1, 1),
-    f.Publish(0, 1, Bits.FOUR, [1]), f.MovePiece(1, 0, Bits.FOUR, 1.0), f.PieceTaken(), f.GradientPiece(1, 0, Bits.FOUR, 1.0),
+    f.Publish(0, 1, Bits.FOUR, [1]), f.WeightDeltaPiece(1, 0, Bits.FOUR, 1.0), f.PieceTaken(), f.GradientPiece(1, 0, Bits.FOUR, 1.0),
     f.CheckpointPart("1-000000000001", 0, 9), f.PartTaken(),
     f.EarlyJob(HelperJob(1, Lease(0, 0, 0), 1, [0], is_early=True)),
     f.JobClaim(1, 1, {0: 0.1}, 1.0), f.ExtendJob(1, 1, JobExtent([0, 1], True), 1.0),

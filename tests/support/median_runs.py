@@ -22,7 +22,7 @@ import offbeat as ob
 from benchmarks.median import PUBLISHED, WARM_UP, Case
 from benchmarks.support import links
 from benchmarks.support.median_job import FORWARD, IGNORED, RATE, VOCABULARY, WORKLOADS, Spells, collate
-from offbeat.replica.harness import Harness
+from offbeat.integrations.trainers import expect_library_loop
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire.framing import PayloadPlace, checksum, encode, encode_chunk
 from offbeat.shared_steps import buckets, measures
@@ -166,7 +166,7 @@ def run(case: Case, way: str = "default", seed: int = 0, steps: int = STEPS) -> 
         place = host.rendezvous(worker, f"pc{worker}" if worker else "", ahead=WAYS[way], patience=100.0)
         with ob.Replica(model, optimizer=optimizer, rendezvous=place, watchdog=False) as replica:
             replica.share_steps()
-            Harness(replica).spare_last()  # as a Trainer does
+            expect_library_loop(replica).sharing.spare_last()  # as a Trainer does
             for step in replica.shard(loader, accumulate=load.accumulation):
                 tokens = sum(int((batch["labels"] != IGNORED).sum()) for batch in step.all)
                 if not (worker or ends):

@@ -168,8 +168,8 @@ def take_gradients(count: int, done: bool = False) -> Callable[[Driver], None]:
 
     def act(driver: Driver) -> None:
         taken = 0
-        while (taken < count or not driver.free) and (lease := driver.draw()) is not None:
-            driver.use(lease)
+        while (taken < count or not driver.request.free) and (lease := driver.draw()) is not None:
+            driver.book.begin(lease)
             g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.gradient)
             driver.step(g, float(loss))
             taken += 1
@@ -183,7 +183,7 @@ def crash_after(count: int) -> Callable[[Driver], None]:
 
     def act(driver: Any) -> None:
         for _ in range(count):
-            driver.use(driver.draw())
+            driver.book.begin(driver.draw())
             g, loss = PROBLEM.grad(driver.x, driver.terms.worker, driver.node.gradient)
             driver.step(g, float(loss))
         driver._disconnect()
@@ -194,7 +194,7 @@ def crash_after(count: int) -> Callable[[Driver], None]:
 def cut_connection(driver: Any) -> None:
     """Break the connection of a peer to its coordinator."""
     with driver.network.locked():
-        driver.machine.link.abort()
+        driver.protocol.link.abort()
 
 
 def train_after(ready: Callable[[], bool]) -> Callable[[Driver], None]:

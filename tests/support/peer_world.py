@@ -17,7 +17,7 @@ from torch import Tensor
 
 import offbeat as ob
 from offbeat._base.formats import Corrupt
-from offbeat.peers.protocol.machine import PeerMachine, PeerState
+from offbeat.peers.protocol.peer import PeerProtocol, PeerState
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.host import HostState
@@ -38,7 +38,7 @@ from offbeat.runtime.protocol.wire.events import (
 )
 from offbeat.runtime.protocol.wire.form import Form
 from offbeat.trace import Event as Gradient
-from tests.support.host_machine import new_state
+from tests.support.host_harness import new_state
 
 TIMEOUT, BEAT = 12.0, 4.0
 GRADIENT_SECONDS = 0.01
@@ -114,7 +114,7 @@ class Peer:
 
     world: World
     worker: int
-    protocol: Any = None  # a `PeerMachine`; None while the peer joins
+    protocol: Any = None  # a `PeerProtocol`; None while the peer joins
     host: Any = None  # the peer's end of its connection to the coordinator
     incarnations: int = 0
     steps: int = 0  # gradients of all incarnations
@@ -147,7 +147,7 @@ class Peer:
             case Received(_, f.Welcome() as welcome):
                 if welcome.first:
                     self.host.send(f.Model(), Form.of(X0).pack(X0))
-                self.protocol = PeerMachine(self.host, welcome, self.world.method, X0, self.world.now)
+                self.protocol = PeerProtocol(self.host, welcome, self.world.method, X0, self.world.now)
                 self.apply(lambda now: self.protocol.enter(welcome.round, now))
             case Received(_, f.Refused(why, "refused")):
                 raise AssertionError(why)
@@ -198,7 +198,7 @@ class Peer:
             self.world.now + GRADIENT_SECONDS,
         )
         computed, loss = PROBLEM.grad(self.protocol.request.x, self.worker, self.protocol.node.step)
-        self.protocol.set_report(f.Progress(losses=[float(loss)], compute=[1.0], waited=[0.0]), LeaseRequest())
+        self.protocol.uplink.set_report(f.Progress(losses=[float(loss)], compute=[1.0], waited=[0.0]), LeaseRequest())
         self.apply(lambda now: self.protocol.step(computed if g is None else g, now))
 
     def leave(self, done: bool) -> None:

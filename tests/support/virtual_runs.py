@@ -241,16 +241,16 @@ def virtual_clock(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clo
 
 def compute(replica: ob.Replica, seconds: float) -> None:
     """Let a given number of virtual ``seconds`` pass in the script of ``replica``. One that trains alone has no such clock."""
-    if isinstance(process := replica._guard._system, Process):
+    if isinstance(process := replica._manager.guard._system, Process):
         process.sleep(seconds)
 
 
 def train_task(worker: Driver, problem: ob.Problem, seconds: float = 0.001) -> None:
     """Take gradients of ``problem`` until no minibatch is left, each in a given number of virtual ``seconds``. Then leave."""
     while (lease := worker.draw()) is not None:
-        worker.use(lease)
+        worker.book.begin(lease)
         g, loss = problem.grad(worker.x, worker.terms.worker, worker.node.gradient)
         worker.conduct.system.sleep(seconds)
-        worker.node.count_of(problem, worker.node.gradient)
+        worker.node.count_tokens_of(problem, worker.node.gradient)
         worker.step(g, float(loss))
     worker.leave(done=True)

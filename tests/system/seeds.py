@@ -7,7 +7,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 from rich.progress import track
 
-from offbeat._base.cpus import cpus
+from offbeat._base.machine import cpus
 
 PER_PROCESS = 100
 """Schedules after which a process is replaced. It keeps the memory of their worlds, and becomes slow."""

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from offbeat.parameter_server import screen
-from offbeat.runtime.protocol.accounts import dispatcher, epoch_sums, main_passes, pass_table
+from offbeat.runtime.protocol.accounts import dispatcher, pass_table, sums
 from offbeat.runtime.protocol.accounts.minibatches import Lease
-from offbeat.runtime.protocol.hosting import checks, records, sessions
+from offbeat.runtime.protocol.hosting import records, sessions
 from offbeat.runtime.worker import lease_book
 from offbeat.runtime.worker.driver import Driver
 from tests.system.disaster.schedule import Run, Slope
@@ -69,7 +69,7 @@ class AgingRun(Run):
 
     def _watch(self, driver: Driver, age: int) -> None:
         """Keep the largest sizes until pass ``age``. Each event counts, as some items stay briefly, like a held reply."""
-        self.measured[age] |= sizes((self.host.machine, driver, self.copies[0]))
+        self.measured[age] |= sizes((self.host.state, driver, self.copies[0]))
         if self._pass < age:
             self.world.after(self.world.events + 1, lambda: self._watch(driver, age))
 
@@ -77,7 +77,8 @@ class AgingRun(Run):
 @pytest.mark.parametrize("kind", ["automatic", "averages"])
 def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # so that what is bounded is full in the young run
-    for module in checks, dispatcher, epoch_sums, main_passes, pass_table, lease_book, records, screen, sessions:
+    monkeypatch.setattr(records, "KEPT_MARKS", 4)
+    for module in dispatcher, sums, pass_table, lease_book, records, screen, sessions:
         monkeypatch.setattr(module, "KEPT", 4)
     monkeypatch.setattr("offbeat.auto.watchdog.WINDOW", 4)
     run = AgingRun(1, kinds=[kind])

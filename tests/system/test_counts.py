@@ -15,8 +15,6 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core import compression
-from offbeat.host.host import Host, machine_kind
-from offbeat.names import read
 from offbeat.runtime.net.connection import Connection
 from offbeat.runtime.net.staging import Gate
 from offbeat.runtime.protocol.config import RunConfig
@@ -26,6 +24,7 @@ from offbeat.storage import snapshot
 from tests.support import fake_device
 from tests.support.cases import matrix_except
 from tests.support.census import Census, all_connections, count_new_threads, use_small_blocks
+from tests.support.host_harness import new_state
 from tests.support.peer_runs import Run, start_run
 
 __all__ = ["start_run"]  # a fixture
@@ -173,7 +172,9 @@ def test_sparse_messages_take_no_copy_beyond_the_start_and_the_error(
     monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
     method = methods.SparseLoCo(period=2, overlap=overlap, overtime=0, code=methods.SparseBins(16, block=512), log=4)
     method.code.decode(method.code.encode(torch.randn(512)), 512, torch.float32)  # its tables are made once
-    monkeypatch.setattr(Host, "_write_last", lambda *_: None)  # the file of so small a model is made in memory
+    monkeypatch.setattr(
+        "offbeat.host.ending.Finalizer.write_last", lambda *_: None
+    )  # the file of so small a model is made in memory
     links = all_connections(monkeypatch)
     plain, parties, host, run = count(start_run, method, workers)
     carried, messages = sum(link.sent_bytes for link in links), workers**2 * STEPS // 2  # each goes to all others
@@ -193,9 +194,9 @@ def test_added_moves_take_two_copies_at_most(
 ) -> None:
     """The host has its point, what it owes, its velocity, and two messages. `M` is too small to ignore its sketches."""
     monkeypatch.setattr(compression, "CHUNK", D // BLOCKS)
-    for module in "core.sketch", "kernels.encoding":
+    for module in "core.compression", "kernels.encoding":
         monkeypatch.setattr(f"offbeat.{module}.SKETCH", 31)
-    monkeypatch.setattr(Host, "_write_last", lambda *_: None)
+    monkeypatch.setattr("offbeat.host.ending.Finalizer.write_last", lambda *_: None)
     plain, parties, host, _ = count(start_run, methods.AddedMoves(seconds=1e-6, bits=bits, overlap=overlap))
     assert host.peak["cpu"] / M <= 5 + SLACK
     for worker in parties:
@@ -212,9 +213,9 @@ def test_rounds_by_the_clock_take_no_further_copy(case: Case, start_run: Callabl
 @pytest.mark.parametrize("name", CASES)
 def test_a_host_announces_its_formula(name: str) -> None:
     method, size = CASES[name].method, 10**9
-    machine = machine_kind(method)(RunConfig(method), read, 0.0)
-    machine.admission.parameters = size
-    needs = Needs.of(method, size, torch.float32, machine.staging_bytes)
+    hosted = new_state(RunConfig(method))
+    hosted.admission.parameters = size
+    needs = Needs.of(method, size, torch.float32, hosted.mode.model.staging_bytes)
     assert (needs.shared, needs.per_worker, needs.staging) == tuple(4 * size * part for part in CASES[name].host)
 
 
@@ -259,7 +260,9 @@ def test_messages_that_arrive_during_a_snapshot_take_no_further_copy(
         stepped.set()
         assert begun.wait(120), "the host has not begun its first snapshot"
 
-    monkeypatch.setattr(Host, "_is_time_to_save", lambda *_: stepped.is_set() and not begun.is_set())
+    monkeypatch.setattr(
+        "offbeat.host.persistence.Persistence._is_time_to_save", lambda *_: stepped.is_set() and not begun.is_set()
+    )
     monkeypatch.setattr(snapshot, "write", late)
     monkeypatch.setattr(ob.Replica, "step", step_and_wait)
     state, per_worker, messages = case.host

@@ -43,7 +43,7 @@ def test_a_host_that_has_lost_all_gradients_does_not_end_with_the_untrained_mode
     run.loses_disk = False  # that would start the workers again
     assert not run.play()
     assert run.hosts[0].snapshot is None
-    assert run.host.machine.leases.used == run.gradients
+    assert run.host.state.leases.used == run.gradients
 
 
 def test_a_worker_whose_only_message_is_lost_reports_the_end_of_its_loop() -> None:

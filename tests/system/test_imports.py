@@ -35,7 +35,7 @@ import sys
 with open("modules.txt", "w") as file:
     print(*sys.modules, file=file)
 """
-OF_WHOLE_STEPS = {"added_moves", "async_local_sgd", "compressed", "look_ahead", "sparse_loco", "ternary"}
+OF_WHOLE_STEPS = {"added_moves", "async_local_sgd", "compressed", "sparse_loco"}
 """The automatic mode, and the files from which it takes its parts."""
 RUNS = {
     "automatic": (PLAIN, [], set()),
@@ -74,11 +74,11 @@ from offbeat.names import method_of, names, read
 assert ob.methods.find("dana-zero") is ob.DanaZero and ob.methods.find("auto") is ob.Automatic
 assert method_of("gap-aware(lr=0.1 * Warmup(5), correction=GlobalGapPenalty())").correction
 alone = {name: getattr(ob, name) for name in ("Replica", "SGD", "Trace", "Diverged", "GEM")}
-assert not {"offbeat.simulator", "offbeat.tasks", "offbeat.methods.ssp"} & sys.modules.keys()
+assert not {"offbeat.simulator", "offbeat.tasks", "offbeat.methods.wrappers"} & sys.modules.keys()
 
 class SSP(ob.ASGD): ...
 class Own(ob.ASGD): ...
-assert ob.methods.find("ssp") is type(read("SSP()")) is ob.methods.ssp.SSP  # the library's takes precedence
+assert ob.methods.find("ssp") is type(read("SSP()")) is ob.methods.wrappers.SSP  # the library's takes precedence
 assert type(method_of("own")) is type(read("Own()")) is Own
 
 known = names()

@@ -183,5 +183,5 @@ def test_a_wrong_merge_is_found(
 
 @pytest.mark.further
 def test_a_last_message_that_is_not_sent_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Worker, "_hand_in", lambda worker: None)
+    monkeypatch.setattr(Worker, "send_last_messages", lambda worker: None)
     assert any("count as used" in violation for seed in range(8, 108) for violation in accounted.play(seed))

@@ -16,7 +16,7 @@ import pytest
 from filelock import FileLock
 
 from offbeat.cli import display, main
-from offbeat.tasks import download, transfer
+from offbeat.tasks import download
 
 CIFAR = "/sets/cifar-100-python.tar.gz"
 PUBLISHED = dict(download.SOURCES)
@@ -108,7 +108,7 @@ def server(tmp_path, monkeypatch):
             server.files |= {f"/sets/{remote}": as_published(remote, of) for remote, of in source.downloads.items()}
         monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path / "data"))
         monkeypatch.setenv("no_proxy", "127.0.0.1,localhost")
-        monkeypatch.setattr(transfer, "PAUSES", (0.0, 0.0))
+        monkeypatch.setattr(download, "PAUSES", (0.0, 0.0))
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server
         server.is_over.set()
@@ -151,7 +151,7 @@ def test_a_set_arrives_where_its_task_looks_and_only_once(server, tmp_path, caps
 def test_a_broken_download_says_why_and_leaves_no_file(server, tmp_path, capsys, monkeypatch, fault, words):
     server.fault = "" if isinstance(fault, bytes) else fault
     if fault == "silent":
-        monkeypatch.setattr(transfer, "TIMEOUT", 0.1)
+        monkeypatch.setattr(download, "TIMEOUT", 0.1)
     if isinstance(fault, bytes):
         server.files[CIFAR] = fault
     assert main(["tasks", "--download", "CIFAR-100"]) == 3
@@ -180,7 +180,7 @@ def fetch_cifar(*words):
 )
 def test_a_broken_transfer_continues_and_no_byte_travels_twice(server, tmp_path, monkeypatch, faults):
     if "stalls" in faults:
-        monkeypatch.setattr(transfer, "TIMEOUT", 1.0)
+        monkeypatch.setattr(download, "TIMEOUT", 1.0)
     server.faults = list(faults)
     assert fetch_cifar("--mirror", f"{server.url}/moved") == 0
     assert (files_in(tmp_path), server.sent) == (expected("cifar100"), len(server.files[CIFAR]))
@@ -201,14 +201,14 @@ def test_a_server_may_unpack_an_archive(server, tmp_path):
 
 def test_a_server_is_left_alone_for_as_long_as_it_asks(server, monkeypatch):
     server.faults, pauses = ["limited"], []
-    monkeypatch.setattr(transfer, "time", SimpleNamespace(sleep=pauses.append))
+    monkeypatch.setattr(download, "time", SimpleNamespace(sleep=pauses.append))
     assert (fetch_cifar(), pauses) == (0, [7])
 
 
 @pytest.mark.parametrize("fault", ["", "no length"])
 def test_a_file_that_is_far_too_large_does_not_fill_the_disk(server, tmp_path, capsys, monkeypatch, fault):
     server.fault = fault
-    monkeypatch.setattr(transfer, "LARGEST", 10)
+    monkeypatch.setattr(download, "LARGEST", 10)
     assert (fetch_cifar(), files_in(tmp_path)) == (3, {})
     assert "more than 10 bytes" in capsys.readouterr().err
 
@@ -216,7 +216,7 @@ def test_a_file_that_is_far_too_large_does_not_fill_the_disk(server, tmp_path, c
 def test_attempts_end_if_they_get_no_further(server, capsys):
     server.fault, server.has_ranges = "cut", False
     assert fetch_cifar() == 3
-    assert server.asked.count(CIFAR) == 1 + len(transfer.PAUSES)
+    assert server.asked.count(CIFAR) == 1 + len(download.PAUSES)
     assert "the connection ended after" in capsys.readouterr().err
 
 

@@ -33,7 +33,7 @@ from offbeat.tasks import (
     mnist,
     supervised,
 )
-from offbeat.tasks.gradients.draws import SAMPLE
+from offbeat.tasks.gradients.minibatches import SAMPLE
 
 N, BATCH = 70, 8
 

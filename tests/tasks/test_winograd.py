@@ -6,8 +6,7 @@ from torch.nn import functional as F
 
 import offbeat as ob
 from offbeat.core.problem import Point
-from offbeat.tasks.resnet import resnet6
-from offbeat.tasks.winograd import WinogradConv
+from offbeat.tasks.resnet import WinogradConv, resnet6
 
 
 @pytest.mark.parametrize(("dtype", "limit"), [(torch.float64, 1e-12), (torch.float32, 3e-5)])

@@ -20,7 +20,7 @@ import offbeat as ob
 from offbeat.cli import main
 from offbeat.trace import Entry, Evaluation, Event, Incident
 from offbeat.tracking import Tracker, find
-from offbeat.tracking.wandb import WandB
+from offbeat.tracking.builtin import WandB
 from offbeat.watch import feed
 from offbeat.watch.feed import Feed, Rows
 from tests.support.runs import wait_until

@@ -15,8 +15,8 @@ from offbeat.experiment.excerpt import Excerpt, read_bounded
 from offbeat.run_folder import trace_writer
 from offbeat.simulator.run import Run
 from offbeat.trace import Incident, Notice, line
-from offbeat.watch import overview
-from offbeat.watch.overview import FOLDER, FORMAT, INTERVAL, KEPT, OverviewReader, stored
+from offbeat.watch import follow
+from offbeat.watch.follow import FOLDER, FORMAT, INTERVAL, KEPT, OverviewReader, stored
 from offbeat.watch.view import View
 from offbeat.watch.watcher import Watcher
 from tests.support.runs import wait_until
@@ -39,7 +39,7 @@ def lines(first: int, last: int, loss: float = 1.0) -> str:
 
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(overview, "LONG", 1000)
+    monkeypatch.setattr(follow, "LONG", 1000)
     monkeypatch.setattr("offbeat.watch.view.SAMPLE", 200)
     (path := tmp_path / "trace.jsonl").write_text(lines(0, STEPS))
     return path
@@ -133,8 +133,8 @@ def test_an_overview_has_the_attributes_of_its_format(path: Path) -> None:
 
 
 def test_a_launcher_keeps_up_with_a_long_trace(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overview, "PAUSE", 0.01)
-    with overview.kept_up(lambda: path.parent):
+    monkeypatch.setattr(follow, "PAUSE", 0.01)
+    with follow.kept_up(lambda: path.parent):
         wait_until(lambda: stored(path.parent)[0].gradients == STEPS, "a stored overview")
 
 

@@ -19,16 +19,14 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import offbeat as ob
-from offbeat._base.encryption import tls_context
+from offbeat._base.security import tls_context
 from offbeat.trace import Entry, Evaluation, Event, Incident, Parser, line
 from offbeat.watch import web
-from offbeat.watch.curve import BINS, Curve, GradientSums
 from offbeat.watch.follow import Follower, Tail
 from offbeat.watch.status import STALE, RunStatus, write
-from offbeat.watch.summary import metrics, page_data, time_left
-from offbeat.watch.timeline import Timeline
-from offbeat.watch.view import EVALUATIONS, INCIDENTS, WORKER_CURVES, View
+from offbeat.watch.view import BINS, EVALUATIONS, INCIDENTS, WORKER_CURVES, Curve, GradientSums, Timeline, View
 from offbeat.watch.watcher import Watcher, check
+from offbeat.watch.web import metrics, page_data, time_left
 from tests.support.runs import join_thread, wait_until
 from tests.support.traces import in_rounds
 

@@ -2,10 +2,9 @@
 
 from dataclasses import dataclass, replace
 
-from ..core.descent import Rule
-from ..core.groups import Grouped
+from ..core.descent import Grouped, Rule
+from ..core.lr import with_rule
 from ..core.method import Local, Method
-from ..core.rates import with_rule
 from ..core.schedule import Paced, Schedule
 from ..core.server_optimizer import with_server_rule
 from ..methods.added_moves import AddedMoves

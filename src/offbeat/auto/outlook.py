@@ -8,8 +8,7 @@ import math
 from collections.abc import Mapping
 
 from ..core.clocked import Costs, Standby
-from ..methods.added_moves.plan import CROWDED
-from ..methods.added_moves.times import Bottleneck
+from ..methods.added_moves.plan import CROWDED, Bottleneck
 from ..trace import Event
 
 ROUNDS, SECONDS = 5, 10.0

@@ -13,7 +13,7 @@ from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
 from ..core.values import require, unknown
 from ..methods import all_methods, find
-from ..reproduce.papers import PAPERS
+from ..reproduce.study import PAPERS
 from ..tasks import Where, catalogue, data
 from ..tasks.download import SOURCES, DownloadFailed, download
 from .command import FAILED, Command, Positional, UsageError, usage_errors

@@ -12,8 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, TypeVar
 
-from ..core.limits import limit_of
-from ..core.values import require_count
+from ..core.values import limit_of, require_count
 
 PARTLY, USAGE, FAILED, INTERRUPTED = 1, 2, 3, 130
 """Exit statuses: the run is complete, but a worker has failed; bad input; the run has failed; Ctrl-C."""

@@ -16,9 +16,9 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from cyclopts import Parameter
 
-from .._base.cpus import cpus
+from .._base.log import without_values
+from .._base.machine import cpus
 from .._base.provenance import versions
-from .._base.redaction import without_values
 from ..core.method import Method
 from ..core.values import require
 from ..experiment import Cell, Comparison, Grid, Key, store
@@ -31,7 +31,8 @@ from ..names import load, method_of, read
 from ..replica.simulated.folder import SimulationOrder, SimulationStatus
 from ..simulator.gradients import AUTO, Count
 from .command import FAILED, USAGE, Command, require_counts, sigterm_as_ctrl_c, usage_errors, writable
-from .display import command_line, err, out, page, show_table, shown, stored_command
+from .display import command_line, err, for_sh, out, page, show_table, shown, stored_command
+from .experiments import CURE, has_entries, identity_of, program_of, run_with_progress
 from .flags import (
     Adapt,
     KeepsBest,
@@ -49,10 +50,7 @@ from .flags import (
     value_of,
     words_after,
 )
-from .grids import run_with_progress
 from .on_ray import executor
-from .quoting import for_sh
-from .simulate_script import CURE, has_entries, identity_of, program_of
 
 SCRIPT_GRID: dict[str, Any] = {
     "methods": ("auto", "dana-zero", "gem", "slowmo", "pull-gossip", "all-reduce"),
@@ -330,7 +328,7 @@ def _run_script(cells: ScriptCells, jobs: int, keep: Keep) -> None:
 
     def on_cell(cell: Cell) -> None:
         nonlocal last_line
-        last_line, result = time.perf_counter(), cell.failure.lower() or f"{cells.comparison.score_in(cell):.4g}"
+        last_line, result = time.perf_counter(), cell.shown_failure.lower() or f"{cells.comparison.score_in(cell):.4g}"
         err.print(f"{keep(cell)} of {total} runs; {shown(cell.key)}: {result}")
 
     def on_wait(key: Key, status: SimulationStatus | None) -> None:

@@ -5,17 +5,21 @@
 - `unblocked_output`, which keeps a server running while its terminal is paused or the disk of its log hangs.
 """
 
+import io
 import math
 import os
 import re
 import shlex
+import subprocess
 import sys
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any, TextIO
 
 from rich.console import Console
 from rich.markup import escape
@@ -23,13 +27,165 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 from rich.table import Table
 from rich.text import Text
 
-from .._base.log import printable
-from .._base.redaction import without_secrets, without_values
+from .._base.log import printable, without_secrets, without_values
 from .._base.throughput import Names, Throughput, optimizer_text, percent, times
 from ..launcher.terminal import COLOUR
 from .command import lack_behind
-from .quoting import for_sh
-from .unblocked import share_a_terminal
+
+PLAIN = re.compile(r"(--|(?=\w|[./]))[\w=:,./+-]*|-[\w-]+|-[0-9]+\.[0-9]+", re.ASCII)
+"""Words that no shell changes. PowerShell splits a word with one dash at a dot or a colon, and ``@`` is an operator."""
+
+
+def for_all_shells(words: Sequence[str]) -> str | None:
+    """The ``words`` as sh and all versions of PowerShell read them; None if no spelling suits both."""
+    quoted = [_for_all_shells(word) for word in words]
+    return None if None in quoted else " ".join(filter(None, quoted))
+
+
+def for_sh(words: Sequence[str]) -> str:
+    return for_all_shells(words) or shlex.join(words)
+
+
+def for_powershell(command: str, words: Sequence[str]) -> str:
+    """A line on which all versions of PowerShell pass ``words`` on to ``command`` without reading them."""
+    return " ".join(["$PSNativeCommandArgumentPassing = 'Legacy';", command, "--%", *map(_unread, words)])
+
+
+def _for_all_shells(word: str) -> str | None:
+    if PLAIN.fullmatch(word):
+        return word
+    # PowerShell 5.1 drops empty words and inner double quotes, and a last backslash would escape the quote that it adds
+    if not word or word.endswith("\\") or re.search('["\u2018-\u201e]', word):
+        return None
+    if "'" not in word:
+        return f"'{word}'"
+    return None if re.search(r"[$`\\!]", word) else f'"{word}"'
+
+
+def _unread(word: str) -> str:
+    """A word as the programs of Windows read their command lines. Outside of quotes, PowerShell would end it at a pipe."""
+    text = subprocess.list2cmdline([word + " "])  # with the space it is always quoted
+    body = text[:-2]
+    return body + "\\" * (len(body) - len(body.rstrip("\\"))) + '"'
+
+
+WAITING = 10_000
+"""The most writes that `Unblocked` queues. Beyond that, it drops the oldest."""
+PATIENCE = 5.0
+"""Seconds for which a process that ends waits for each of its streams."""
+
+
+class Unblocked(io.RawIOBase):
+    """A binary stream whose `write` never blocks, because a thread passes the data on to the file ``descriptor``.
+
+    If the thread finds that the reader has gone, the next `write` raises ``BrokenPipeError``.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._waiting: deque[bytes] = deque()
+        self._dropped = 0
+        self._busy = False
+        self._broken: BrokenPipeError | None = None
+        self._changed = threading.Condition()
+        threading.Thread(target=self._run, name="offbeat's output", daemon=True).start()
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def write(self, data: bytes) -> int:  # type: ignore[override]
+        with self._changed:
+            if (broken := self._broken) is not None:
+                self._broken = None
+                raise broken
+            if len(self._waiting) >= WAITING:
+                self._dropped += self._waiting.popleft().count(b"\n")
+            self._waiting.append(bytes(data))
+            self._changed.notify_all()
+        return len(data)
+
+    def drain(self, seconds: float) -> None:
+        """Wait at most ``seconds`` until all is written."""
+        with self._changed:
+            self._changed.wait_for(lambda: not (self._waiting or self._busy), seconds)
+
+    def close(self) -> None:
+        with self._changed:
+            super().close()
+            self._changed.notify_all()
+
+    def _run(self) -> None:
+        while data := self._take():
+            try:
+                # unlike `os.write`, this passes UTF-8 to a console of Windows as characters
+                with open(self._descriptor, "wb", buffering=0, closefd=False) as file:
+                    while data:
+                        data = data[file.write(data) or len(data) :]
+            except BrokenPipeError as error:
+                self._broken = error
+            except OSError:
+                pass  # a full disk, or a closed terminal
+
+    def _take(self) -> bytes:
+        """Wait for data, and return all of them; none once this is closed."""
+        with self._changed:
+            self._busy = False
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: any(self._waiting) or self.closed)
+            note = f"offbeat: {self._dropped:,} lines were dropped, because the output was blocked\n"
+            data = b"".join([note.encode() if self._dropped else b"", *self._waiting])
+            self._waiting.clear()
+            self._dropped, self._busy = 0, bool(data)
+            return data
+
+
+@contextmanager
+def unblocked_output() -> Iterator[None]:
+    """A context in which no write to ``sys.stdout`` or ``sys.stderr`` blocks."""
+    before = sys.stdout, sys.stderr
+    errors = _unblocked(sys.stderr)
+    sys.stdout, sys.stderr = streams = errors if share_a_terminal(*before) else _unblocked(sys.stdout), errors
+    try:
+        yield
+    finally:
+        drain()
+        sys.stdout, sys.stderr = before
+        for stream in set(streams).difference(before):
+            with suppress(OSError):
+                stream.close()
+
+
+def drain() -> None:
+    """Before the process ends, give its output `PATIENCE` seconds to be written."""
+    for stream in sys.stdout, sys.stderr:
+        with suppress(OSError, ValueError):
+            stream.flush()
+        if isinstance(raw := getattr(stream, "buffer", None), Unblocked):
+            raw.drain(PATIENCE)
+
+
+def share_a_terminal(first: IO[str], second: IO[str]) -> bool:
+    """Whether both write to one terminal. Two writers would then mix up lines, and the codes that move the cursor."""
+    with suppress(OSError, ValueError):
+        return first.isatty() and second.isatty() and os.path.sameopenfile(first.fileno(), second.fileno())
+    return False
+
+
+def _unblocked(stream: TextIO) -> TextIO:
+    """A stream that passes whole lines on to the file of ``stream``; ``stream`` itself if it is no file."""
+    try:
+        stream.flush()
+        raw = Unblocked(stream.fileno())
+    except OSError, ValueError:
+        return stream
+    return io.TextIOWrapper(raw, stream.encoding, "backslashreplace", line_buffering=True)  # type: ignore[type-var]
+
 
 if TYPE_CHECKING:
     from ..trace import Event, Trace

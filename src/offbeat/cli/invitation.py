@@ -11,18 +11,18 @@ import re
 import secrets
 import shlex
 import sys
+import time
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
-from .._base import interfaces
+from .._base import machine
 from .._base.files import whole_file
-from .._base.redaction import without_values
-from .._base.token import SECRET, is_loopback
-from .display import err, shown
-from .quoting import for_all_shells, for_powershell, for_sh
+from .._base.log import without_values
+from .._base.security import SECRET, is_loopback
+from .display import err, for_all_shells, for_powershell, for_sh, shown
 
 PREFIX = "ob1"
 """What an invitation begins with. The number is that of its format."""
@@ -56,7 +56,7 @@ class Invitation:
         It has the token of the invitation in the folder ``earlier``, if there is one, and its port unless another
         ``port`` is given. Raises ``ValueError`` for an invalid address.
         """
-        hosts = [host.strip().strip("[]") for host in advertise.split(",")] if advertise else interfaces.addresses()
+        hosts = [host.strip().strip("[]") for host in advertise.split(",")] if advertise else machine.addresses()
         for host in hosts:
             if _packed(host) is None:
                 raise ValueError(f"--advertise {host!r}: give addresses or names without a port, separated by commas")
@@ -171,3 +171,58 @@ def invitation(address: str, has_token: bool, where: Path | None = None) -> str:
     setting = '$env:OFFBEAT_TOKEN = "TOKEN";' if sys.platform == "win32" else "OFFBEAT_TOKEN=TOKEN"
     source = "this server's OFFBEAT_TOKEN" if where is None else f"the token in {where}"
     return f"to join from {place}, run this with {source} for TOKEN\n  {setting} {command}"
+
+
+if TYPE_CHECKING:
+    from ..host.host import Host
+
+INTERVAL = 5.0
+"""Seconds between two looks at this machine's addresses."""
+
+
+class Whereabouts:
+    """A context manager that lets guests find the host after its address has changed.
+
+    Inside ``with``, it answers guests that search the local network for the host. It does nothing unless the server
+    listens on all interfaces.
+
+    Args:
+        server: The host of the run.
+        invited: The run's invitation, or None if it has none.
+        has_own_addresses: Whether the invitation has this machine's addresses, and not ones that the user has given.
+            Only then does `check` renew it when they change.
+    """
+
+    def __init__(self, server: Host, invited: Invitation | None, has_own_addresses: bool) -> None:
+        is_everywhere = server.listener.host in ("0.0.0.0", "::")
+        self.server, self.invited = server, invited if is_everywhere else None
+        self._has_own_addresses, self._due = has_own_addresses, time.perf_counter() + INTERVAL
+        self._closing = contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        from ..runtime.net.discovery import Beacon
+
+        if self.invited is not None:
+            try:
+                self._closing.callback(Beacon("0.0.0.0", self.invited.port, self.invited.token).close)
+            except OSError as error:
+                self.server.log.warning(f"guests cannot find this host if its address changes: UDP says {error}")
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._closing.close()
+
+    def check(self) -> None:
+        """Say so if this machine has an address that the invitation lacks. Those of IPv6 change daily, and do not count."""
+        if self.invited is None or not self._has_own_addresses or time.perf_counter() < self._due:
+            return
+        self._due, folder = time.perf_counter() + INTERVAL, self.server.folder
+        with contextlib.suppress(OSError, ValueError):  # the disk is full
+            present = Invitation.new(None, self.invited.port, folder)
+            if new := [host for host in present.hosts if ":" not in host and host not in self.invited.hosts]:
+                present.store(folder)
+                self.invited = present
+                self.server.board.log.warning(
+                    f"the host has the new address {', '.join(new)}. Guests in its network find it by themselves; others "
+                    f"need the new invitation in its {folder / FILE}"
+                )

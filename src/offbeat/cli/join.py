@@ -13,21 +13,19 @@ from typing import Annotated, ClassVar, Self
 
 from cyclopts import Parameter
 
-from .._base import hash_seed, start_seed
-from .._base.log import STAMPED, Lines, lines_to
-from .._base.redaction import INVITATION
+from .._base import seeds
+from .._base.log import INVITATION, STAMPED, Lines, lines_to
 from ..core.values import require, require_count
 from ..errors import LinkLost
 from ..runtime.shutdown import grace
 from ..watch.status import RunStatus
 from .board import board
 from .command import FAILED, INTERRUPTED, PARTLY, USAGE, Command, require_processes, usage_errors, writable
-from .display import command_line, err, line_printer, shown, tell
+from .display import command_line, err, line_printer, shown, tell, unblocked_output
 from .ending import show_model, show_outcome, show_own_files
 from .invitation import ADVICE, Invitation
 from .machine import default_workers, introduce, worker_variables
 from .program import script_variables, worker_command
-from .unblocked import unblocked_output
 
 VARIABLE = "OFFBEAT_INVITATION"
 PATIENCE = 3600.0
@@ -147,11 +145,11 @@ class JoinCommand(Command):
                     )
                     return FAILED
                 copies.mark(folder, invitation.token)
-            hash_seed.store_seed(folder, guest.hash_seed)  # for a takeover
-            variables[hash_seed.VARIABLE] = request.hash_seed or guest.hash_seed
+            seeds.store_seed(folder, guest.hash_seed)  # for a takeover
+            variables[seeds.HASH_VARIABLE] = request.hash_seed or guest.hash_seed
             if self.trainer:
-                start_seed.store(folder, guest.start_seed)
-                variables[start_seed.VARIABLE] = str(guest.start_seed)
+                seeds.store_start_seed(folder, guest.start_seed)
+                variables[seeds.START_VARIABLE] = str(guest.start_seed)
             if self.copy:
                 each_worker[0]["OFFBEAT_COPY_TO"] = str(folder.resolve())
                 guest.on_loss = lambda: tell(

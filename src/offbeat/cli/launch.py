@@ -11,7 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 import msgspec
 from cyclopts import Parameter
 
-from .._base import hash_seed, start_seed
+from .._base import seeds
 from .._base.log import LAUNCH, STAMPED, Lines, lines_to
 from .._base.switches import Wish
 from ..core.descent import Rule
@@ -23,12 +23,12 @@ from ..run_folder.archive import SNAPSHOTS
 from ..run_folder.model_file import MODEL, unite_files
 from ..runtime.rendezvous import refuse_on_windows
 from ..runtime.shutdown import grace
-from ..simulator.faults import Fault, Straggler
+from ..simulator.cluster import Fault, Straggler
 from ..simulator.speed import Speed
 from ..storage import snapshot
 from ..trace import file_in
 from ..watch.background import prepare_watcher
-from ..watch.overview import kept_up
+from ..watch.follow import kept_up
 from ..watch.status import RunStatus
 from .board import board
 from .command import (
@@ -42,7 +42,7 @@ from .command import (
     usage_errors,
     writable,
 )
-from .display import command_line, err, line_printer, shown, stored_command
+from .display import command_line, err, line_printer, shown, stored_command, unblocked_output
 from .ending import (
     read_trace,
     show_evaluation,
@@ -71,7 +71,6 @@ from .flags import (
 from .invitation import Invitation
 from .machine import CrowdedGpu, default_workers, gpu_variables, introduce, worker_variables
 from .program import checked, import_variables, mentions_offbeat, script_variables, worker_command
-from .unblocked import unblocked_output
 
 
 @dataclass(frozen=True)
@@ -349,11 +348,11 @@ class LaunchCommand(Command):
             check_shards(folder, max(self.shards, self.ranks))
             if self.resume and not self.script:
                 server, worker, variables = self._as_begun(folder, argv)._commands(argv)
-            variables[hash_seed.VARIABLE] = hash_seed.settle_seed(folder, self.resume)
+            variables[seeds.HASH_VARIABLE] = seeds.settle_seed(folder, self.resume)
         if self.script and self.method is not None:
             variables |= typed_variables(self.method, argv, self.script)
         if self.trainer:
-            variables[start_seed.VARIABLE] = str(start_seed.settle(folder))
+            variables[seeds.START_VARIABLE] = str(seeds.settle_start_seed(folder))
         if self.out is None and folder != default:
             reason = "it has the latest run" if self.resume else "the folders before it contain earlier runs"
             err.print(f"offbeat: the run's folder is {shown(folder)}: {reason}")

@@ -13,9 +13,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from .. import __version__
-from .._base.cpus import cpus
-from .._base.hash_seed import users_seed
 from .._base.log import printable
+from .._base.machine import cpus
+from .._base.seeds import users_seed
 from ..runtime.protocol.accounts.seats import MAX_WORKERS, NAME, Program, options_of
 from ..runtime.protocol.wire.frames import Guest
 from ..runtime.worker.gpus import AND, usable_gpus

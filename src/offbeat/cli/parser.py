@@ -10,20 +10,91 @@ written as in Python, such as ``Gamma(cv=0.1)``.
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
+from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, get_args, get_origin, get_type_hints
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import docstring_parser
 from cyclopts import App, CycloptsError, Group, MissingArgumentError, Parameter, UnusedCliTokensError
 from rich.console import Console
 
+from ..core.lr import lr_of
 from ..core.method import Method
-from ..core.rates import rate_of
 from ..core.schedule import Rate
-from ..names import constructor
+from ..names import constructor, kinds, read
+from ..simulator.network import Link
+from ..simulator.processors import Machines
 from .command import POSITIONAL, UsageError, usage_errors
-from .values import entries_of, is_one_word, metavar, value_of_words
+
+PLAIN = {int: "INT", float: "FLOAT", str: "STR", Path: "PATH"}
+"""The types that are made from a word directly, and what the help calls them."""
+
+
+def is_one_word(hint: Any) -> bool:
+    """Whether values of a type are written as in Python, as in ``Gamma(cv=0.1)``, and not field by field."""
+    return any(isinstance(t, type) and issubclass(t, (*kinds(), Link, Machines)) for t in _members(hint))
+
+
+def entries_of(hint: Any) -> tuple[Any, ...]:
+    """The types of the words of a flag that takes several, ending in ``...`` for any number; empty if it takes one."""
+    if get_origin(hint) is tuple:
+        return get_args(hint)
+    return (get_args(hint)[0], ...) if get_origin(hint) in (list, Sequence) else ()
+
+
+def value_of_words(hint: Any, words: Sequence[str]) -> Any:
+    """The value of a type that the ``words`` of a flag stand for. Raises ``ValueError`` or ``TypeError``."""
+    if not (entries := entries_of(hint)):
+        return _value_of_word(hint, words[0])
+    types = entries[:1] * len(words) if Ellipsis in entries else entries
+    values = [_value_of_word(entry, word) for entry, word in zip(types, words, strict=True)]
+    return values if get_origin(hint) is list else tuple(values)
+
+
+def metavar(hint: Any) -> str:
+    """What the help shows in place of the words of a flag, such as ``INT...``."""
+    if entries := entries_of(hint):
+        return f"{metavar(entries[0])}..." if Ellipsis in entries else " ".join(map(metavar, entries))
+    if is_one_word(hint):
+        return "METHOD" if str in _members(hint) else "VALUE"
+    members = [member for member in _members(hint) if member is not NoneType]
+    return "|".join(word for member in members for word in _named(member) or [PLAIN.get(member, "VALUE")])
+
+
+def _value_of_word(hint: Any, word: str) -> Any:
+    if is_one_word(hint):
+        return word if str in _members(hint) else read(word)  # an entry of `Grid.methods` is read by `Grid`
+    for member in _members(hint):
+        if named := _named(member):
+            if word in named:
+                return named[word]
+        elif member in PLAIN:
+            with suppress(ValueError):
+                return member(word)
+        else:
+            return read(word)
+    numbers = {int: "a whole number", float: "a number"}
+    expected = [text for member in _members(hint) for text in _named(member) or [numbers[member]]]
+    raise ValueError(f"must be {' or '.join(expected)}")
+
+
+def _members(hint: Any) -> tuple[Any, ...]:
+    """The members of a union, with None first; of any other type, that type."""
+    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    return tuple(sorted(members, key=lambda member: member is not NoneType))
+
+
+def _named(hint: Any) -> dict[str, Any]:
+    """The values of a type that has only a few, by their words."""
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return dict(hint.__members__)
+    if get_origin(hint) is Literal:
+        return {str(value): value for value in get_args(hint)}
+    return {"None": None} if hint is NoneType else {"True": True, "False": False} if hint is bool else {}
+
 
 HIDDEN = {"task": "seed", "grid": "task"}
 """The field of a part that is no flag, because the command has its own flag for it."""
@@ -127,7 +198,7 @@ class _Flags:
         cls, group = type(default), self._group(prefix, about)
         hints, helps, getters = get_type_hints(cls), self._helps(cls), {}
         make: Callable[..., Any] = cls
-        if isinstance(default, Method) and "lr" not in hints and (lr := rate_of(default)) is not None:
+        if isinstance(default, Method) and "lr" not in hints and (lr := lr_of(default)) is not None:
             about = "Learning rate of the method's rule or inner method, a number or a schedule."
             settings = Parameter(name="--lr", help=about, group=group, show_default=repr(lr))
             make, getters["lr"] = constructor(cls), self._add("lr", Rate, None, settings)

@@ -11,13 +11,12 @@ from cyclopts import Parameter
 from .._base.files import replace_text
 from .._base.json import dumps
 from ..auto.choice import Automatic
-from ..core.limits import limit_of
 from ..core.method import Method
-from ..core.values import brief, require
+from ..core.values import brief, limit_of, require
 from ..errors import Failure
 from ..names import load, method_of, read
 from ..predict import KINDS, Fit, Prediction, advise, calibrated, fit, predict
-from ..predict.machines import (
+from ..predict.advice import (
     Preset,
     estimated_throughput,
     measured_speedups,
@@ -150,7 +149,13 @@ class Advise(Command):
         out.print(_summary(record, at_record), soft_wrap=True)
         out.print(f"named methods for {workers} workers{shown(where)}, the best first:")
         for rank, advice in enumerate(advise(record, workers, preset), start=1):
-            per_second = record.rate if advice.measured else advice.prediction.rate if advice.prediction else math.nan
+            per_second = (
+                record.gradients_per_second
+                if advice.measured
+                else advice.prediction.rate
+                if advice.prediction
+                else math.nan
+            )
             speed = f"{per_second:,.1f} gradients/s, " if per_second == per_second else ""
             source = "measured" if advice.measured else "computed"
             out.print(
@@ -256,8 +261,9 @@ def _summary(record: Fit, at_record: Prediction) -> str:
     machines = record.machines
     lines = [
         f"record: {record.method.partition('(')[0]}, {record.workers} workers, {record.seconds:,.0f} s: "
-        f"{record.rate:,.1f} gradients/s, {100 * record.waiting:.0f} % of the time between gradients",
-        f"model:  {at_record.rate:,.1f} gradients/s for the same ({100 * (at_record.rate / record.rate - 1):+.1f} %), "
+        f"{record.gradients_per_second:,.1f} gradients/s, {100 * record.waiting:.0f} % of the time between gradients",
+        f"model:  {at_record.rate:,.1f} gradients/s for the same "
+        f"({100 * (at_record.rate / record.gradients_per_second - 1):+.1f} %), "
         f"{100 * at_record.waiting:.0f} % between gradients; predictions for this cluster are corrected by that",
     ]
     costs = f"a gradient takes {_ms(record.alone)} alone"

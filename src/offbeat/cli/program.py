@@ -14,7 +14,7 @@ import sysconfig
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from .._base.transformers_version import require_supported
+from .._base.porting import require_supported
 
 STARTUP = Path(__file__).parents[1] / "integrations" / "startup"
 

@@ -13,22 +13,22 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
-from .._base.cpus import cpus
 from .._base.files import replace_text
 from .._base.json import dumps
+from .._base.machine import cpus
 from .._base.provenance import versions
 from ..core.problem import Problem
 from ..core.values import unknown
 from ..experiment import Cell, CellFailed, Grid, Key
 from ..reproduce import STUDIES, Results, Scale, Study
-from ..reproduce.duration import expected_seconds, in_words
 from ..reproduce.results import joined
+from ..reproduce.study import expected_seconds, in_words
 from ..reproduce.verdicts import verdict_table
 from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe
 from .command import FAILED, Command, Positional, UsageError, require_counts, usage_errors, writable
 from .display import dispensable, err, out, shown, stored_command, table
-from .grids import run_with_progress
+from .experiments import run_with_progress
 from .on_ray import executor
 
 ALL = "all"

@@ -18,31 +18,28 @@ import msgspec
 import torch
 from cyclopts import Parameter
 
-from .._base import hash_seed, start_seed
-from .._base.awake import kept_awake
+from .._base import seeds
+from .._base.children import VARIABLE, Request, follow_parent
 from .._base.json import dumps
 from .._base.log import SERVER, STAMPED, WORKER, Lines, lines_to
-from .._base.stopping import VARIABLE, Request, follow_parent
-from .._base.token import is_loopback, read_token
-from ..core.limits import check_count
+from .._base.machine import kept_awake
+from .._base.security import is_loopback, read_token
 from ..core.problem import Problem, widened
-from ..core.values import require
+from ..core.values import check_count, require
 from ..errors import Failure
 from ..kernels.vector import load_dispatch
 from ..model import vitals
 from ..names import launched_method, load, method_of, read
 from ..runtime.protocol.config import RunConfig
-from ..simulator.faults import Fault
+from ..simulator.cluster import Fault
 from ..simulator.speed import Speed
 from ..watch import status
 from ..watch.background import prepare_watcher
 from .board import board
 from .command import FAILED, Command, UsageError, require_counts, usage_errors, writable
-from .display import err, shown
+from .display import drain, err, shown, unblocked_output
 from .flags import Adapt, ModuleNames, Trackers, task_of, typed
-from .invitation import PORTS, Invitation, invitation
-from .unblocked import drain, unblocked_output
-from .whereabouts import Whereabouts
+from .invitation import PORTS, Invitation, Whereabouts, invitation
 
 if TYPE_CHECKING:
     from ..host.host import Host
@@ -164,8 +161,8 @@ class Serve(Command):
                     raise
         reception = server.invite(None if self.resident is None else msgspec.json.decode(self.resident, type=Guest))
         reception.stays = self.keep_serving
-        reception.hash_seed = hash_seed.settle_seed(folder, is_resumed)
-        reception.start_seed = start_seed.settle(folder)
+        reception.hash_seed = seeds.settle_seed(folder, is_resumed)
+        reception.start_seed = seeds.settle_start_seed(folder)
         if is_resumed:
             reception.resume(is_restarted=not self.reopen)
         return server, replace(invited, port=server.port)
@@ -281,25 +278,31 @@ class Serve(Command):
                 load_dispatch()
             gc.freeze()  # a full collection would search all of torch for 0.1 s, while all threads wait
             complete = server.run(_reporter(server, show_status, (forward_log, whereabouts.check)), self.evaluations)
-            is_over = not server.stop_requested or server.is_final
+            is_over = not server.stop_request.is_asked or server.stop_request.is_final
             # tells a launcher which workers have left, and what is wrong with the result
-            _reporter(server, lambda last: show_status(last | {"fault": server.verdict or server.lacks}), over=True)()
+            _reporter(
+                server,
+                lambda last: show_status(last | {"fault": server.finalizer.verdict or server.finalizer.lacks}),
+                over=True,
+            )()
             live.close()  # the table erases the last lines of the terminal, so nothing may be printed below it
             if not self.status:
                 show_outcome(status.RunStatus(server.status()))
             if self.started_by is not None and complete and is_over:
                 write_results(read_trace(folder), folder, self.started_by, model=True)
-            if self.keep_serving and complete and not server.stop_requested:
+            if self.keep_serving and complete and not server.stop_request.is_asked:
                 SERVER.info(
                     f"the run is over, and its files are in {folder}; this process keeps running until it is stopped"
                 )
-                while not server.stop_requested:
+                while not server.stop_request.is_asked:
                     time.sleep(0.2)
         lock.close()
         for number in (signal.SIGTERM, signal.SIGINT):  # Python removes handlers before it exits
             signal.signal(number, signal.SIG_IGN)
-        failed = INCOMPLETE if is_over and server.is_written and server.machine.lifecycle.miscounted else FAILED
-        if complete and (server.verdict or server.lacks) and not self.status:  # a launcher reads it in the trace
+        failed = INCOMPLETE if is_over and server.finalizer.is_written and server.state.lifecycle.miscounted else FAILED
+        if (
+            complete and (server.finalizer.verdict or server.finalizer.lacks) and not self.status
+        ):  # a launcher reads it in the trace
             return _exit_if_busy(server, INCOMPLETE)
         return _exit_if_busy(server, failed if not complete else 0 if is_over else stopped)
 
@@ -335,12 +338,12 @@ class Work(Command):
             )
         variables = {"OFFBEAT_SERVER": self.server, "OFFBEAT_WORKER": "" if self.number is None else str(self.number)}
         variables["OFFBEAT_IMPORT"] = shlex.join(self.imports)
-        variables[hash_seed.VARIABLE] = hash_seed.choose_seed("")
+        variables[seeds.HASH_VARIABLE] = seeds.choose_seed("")
         os.environ.update({name: value for name, value in variables.items() if value})
         if not os.environ.get("OFFBEAT_SERVER"):
             raise UsageError("no server is named: give --server HOST:PORT, or set OFFBEAT_SERVER")
         if self.script and (self.restarts or sys.platform == "win32"):  # which cannot replace a process's program
-            from ..launcher.keeper import keep
+            from ..launcher.processes import keep
 
             return abs(keep([sys.executable, *self.script], self.restarts))
         if self.script:
@@ -384,12 +387,12 @@ def train(
     With ``speed`` a gradient takes at least as long as on that simulated machine, and ``faults`` slow it further: the
     rest of the time is slept.
     """
-    from ..runtime.worker.driver import Remarks
+    from ..runtime.worker.reports import Remarks
 
     number, began = worker.terms.worker, time.perf_counter()
     times = speed.stream(worker.terms.seed, number) if speed else None
-    while not (stopped() and worker.free) and (ticket := worker.draw()) is not None:
-        worker.use(ticket)
+    while not (stopped() and worker.request.free) and (ticket := worker.draw()) is not None:
+        worker.book.begin(ticket)
         start = time.perf_counter()
         g, loss = problem.grad(worker.x, number, worker.node.gradient)
         duration = max(time.perf_counter() - start, next(times) if times else 0.0)
@@ -399,7 +402,7 @@ def train(
         with worker.lock:
             if worker.left:  # another thread has called `leave`
                 return
-            worker.node.count_of(problem, worker.node.gradient)
+            worker.node.count_tokens_of(problem, worker.node.gradient)
             sizes = None if worker.node.gradient % vitals.EVERY else (vitals.size_of(worker.x), math.nan)
             worker.step(g, float(loss), Remarks(vitals=sizes))
     worker.leave(done=not stopped())
@@ -419,8 +422,16 @@ def _reporter(
     def report() -> None:
         nonlocal reported, members
         with server.lock:
-            run = server.machine
-            previous, members = members, (sorted(run.sessions), dict(run.joins), set(run.finished), server.ending)
+            state = server.state
+            previous, members = (
+                members,
+                (
+                    sorted(state.sessions),
+                    dict(state.run.joins),
+                    set(state.lifecycle.finished),
+                    server.finalizer.activity,
+                ),
+            )
         if members == previous and time.perf_counter() - reported < 1.0:
             return
         reported = time.perf_counter()
@@ -431,12 +442,16 @@ def _reporter(
             with contextlib.suppress(OSError):  # the disk is full
                 status.write(
                     server.folder,
-                    {**current, "over": over, "complete": over and (server.is_final or not server.stop_requested)},
+                    {
+                        **current,
+                        "over": over,
+                        "complete": over and (server.stop_request.is_final or not server.stop_request.is_asked),
+                    },
                 )
             show_status(current)
         except BrokenPipeError:  # its starter is dead. The host of a job outlives that, for its restart: see `hosting`.
             sys.stdout = open(os.devnull, "w")  # noqa: SIM115
-            server.end_when_idle()
+            server.stop_request.end_when_idle()
         except OSError:
             pass  # the output is a file on a full disk
 

@@ -13,8 +13,7 @@ from cyclopts import Parameter
 from .. import tracking
 from .._base.files import replace_text
 from .._base.json import dumps
-from .._base.log import Lines, lines_to
-from .._base.redaction import without_values
+from .._base.log import Lines, lines_to, without_values
 from ..auto.choice import Automatic
 from ..core.values import require, require_count
 from ..errors import Failure
@@ -25,11 +24,12 @@ from ..experiment.summaries import WATCHDOG, entries
 from ..launcher.folder import choose, claim
 from ..names import load, method_of
 from ..replica.simulated.folder import SimulationOrder
-from ..simulator.chips import Chips
 from ..simulator.cluster import Cluster
 from ..simulator.gradients import AUTO, Count
 from ..simulator.run import Run
-from ..simulator.simulation import Simulation, against_alone, losses_alone
+from ..simulator.simulate import against_alone, losses_alone
+from ..simulator.simulation import Simulation
+from ..simulator.speed import Chips
 from ..simulator.speedup import Alone, fastest_step, lengths, recipe_of
 from ..storage import snapshot
 from ..trace import Trace
@@ -38,6 +38,7 @@ from .command import FAILED, INTERRUPTED, Command, Positional, sigterm_as_ctrl_c
 from .display import (
     counting,
     err,
+    for_sh,
     out,
     page,
     progress,
@@ -49,6 +50,7 @@ from .display import (
     table,
     watching,
 )
+from .experiments import CURE, has_entries, identity_of, program_of, simulate_script
 from .flags import (
     Adapt,
     Gain,
@@ -71,8 +73,6 @@ from .flags import (
     value_of,
     words_after,
 )
-from .quoting import for_sh
-from .simulate_script import CURE, has_entries, identity_of, program_of, simulate_script
 
 
 @dataclass(frozen=True)

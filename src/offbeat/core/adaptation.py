@@ -24,9 +24,9 @@ from typing import Literal
 
 from .clocked import ClockedMethod
 from .descent import Tempo
+from .lr import parts_of
 from .master import Master
 from .method import Method
-from .rates import parts_of
 
 OptimizerKind = Literal["adaptive", "momentum", "plain"]
 """An optimizer is adaptive like Adam (see `Rule.adaptive`), or else has momentum, or neither."""

@@ -12,8 +12,8 @@ from typing import Any, Literal, NamedTuple, cast
 from torch import Tensor
 
 from .descent import Rule, Tempo
+from .lr import local_rule
 from .method import Local, Message, ServerMethod
-from .rates import local_rule
 from .units import NO_STEPS, Steps
 
 Action = Literal["step", "overlap", "push", "wait"]

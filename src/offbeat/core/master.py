@@ -14,10 +14,9 @@ from typing import Any, ClassVar, NamedTuple
 
 from torch import Tensor, zeros_like
 
-from .descent import count
-from .groups import Grouped, has_momentum
+from .descent import Grouped, count, has_momentum
 from .method import Combining, GradientServer, Message
-from .schedule import Rate, rate, require_rate
+from .schedule import Rate, rate, require_lr
 from .values import require, require_nonnegative
 
 Number = float | Tensor
@@ -133,7 +132,7 @@ class Master(GradientServer):
     """How a stale gradient is corrected before the server applies it."""
 
     def __post_init__(self) -> None:
-        require_rate(self, "lr")
+        require_lr(self, "lr")
         require_nonnegative(self, "weight_decay")
         require(
             self, "correction", isinstance(self.correction, Correction), "must be a Correction such as GapPenalty()"

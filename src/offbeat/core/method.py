@@ -17,9 +17,8 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self, cast
 
 from torch import Tensor
 
-from .descent import SGD, Rule
+from .descent import SGD, Grouped, Rule
 from .fragments import Contiguous, Fragmentation, Fragments, tensors_of
-from .groups import Grouped
 from .problem import UNNAMED, Shapes
 from .tree import unused
 from .values import replaced, require_kind

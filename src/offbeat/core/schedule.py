@@ -71,7 +71,7 @@ def scaled(lr: Rate, factor: Rate) -> Rate:
     return lr if factor == 1 else lr * factor
 
 
-def require_rate(owner: object, field: str) -> None:
+def require_lr(owner: object, field: str) -> None:
     """Raise ``ValueError`` unless the field is a schedule or a finite number above 0."""
     lr = builtin(owner, field)
     ok = isinstance(lr, Schedule) or (isinstance(lr, float | int) and 0 < lr < math.inf)

@@ -8,7 +8,9 @@ If a worker has several ranks, the model is divided among as many servers, and e
 """
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -16,14 +18,79 @@ import torch
 from torch import Tensor
 
 from .clocked import ClockedMethod, Costs
-from .groups import with_settings
+from .descent import with_settings
+from .fragments import Fragments
+from .lr import Dial, among, dial_of, lr_of, with_lr
 from .method import Message, ServerMethod
 from .problem import UNNAMED, Shapes
-from .rates import Dial, among, dial_of, rate_of, with_rate
 from .server_optimizer import ServerOptimizer, Spans, server_rule, with_server_rule
-from .shards import stop_waiting
 from .tree import far_from_overflow, finite, leaves, require_tensors
 from .values import ByWorkers, replaced
+
+
+class KeepsShare(ServerMethod):
+    """A server method whose worker can keep and send only one share of its vectors, although it has all parameters.
+
+    That saves memory if a worker has several ranks, each with its own server. The vectors of `ServerMethod.push` are
+    then those of the share. Replies stay whole.
+    """
+
+    _share = 0, 1  # its index, and the number of shares
+
+    @property
+    def _sends_shares(self) -> bool:
+        """See `sends_shares`."""
+        return not self.compressed
+
+    def for_share(self, index: int, count: int) -> Self:
+        """The method for the rank that exchanges share ``index`` of ``count``."""
+        method = copy(self)
+        object.__setattr__(method, "_share", (index, count))
+        return method
+
+    def _kept(self, x: Tensor) -> Tensor:
+        """The share of ``x`` [d]."""
+        return x if self._share[1] == 1 else self.divide(len(x)).share(x, *self._share)
+
+    def _kept_fragments(self, fragments: Fragments) -> Fragments:
+        """The fragments of the vector that `_kept` returns."""
+        return fragments if self._share[1] == 1 else fragments.of_share(*self._share)
+
+    def _kept_slice(self, fragments: Fragments, k: int, part: Tensor) -> Tensor:
+        """Return this rank's slice of fragment ``k``. ``part`` is that fragment, or the slice already."""
+        return part if self._share[1] == 1 else slice_of(fragments, k, part, *self._share)
+
+
+class StopsWaiting(ABC):
+    """A method that holds back replies, and whose server can be told to stop waiting. See `ParameterServer.unblock`."""
+
+    @abstractmethod
+    def stop_waiting(self, s: Any, own: Any) -> Any:
+        """The shared state in which the reply to the worker ``own`` becomes ready without another visit."""
+
+
+def for_share(method: ServerMethod, index: int, count: int) -> ServerMethod:
+    """`KeepsShare.for_share`; any other method stays as it is."""
+    return method.for_share(index, count) if isinstance(method, KeepsShare) else method
+
+
+def sends_shares(method: ServerMethod) -> bool:
+    """Whether a rank can send its share of a message: the message can be cut, or is cut before it is compressed."""
+    return method._sends_shares if isinstance(method, KeepsShare) else not method.compressed
+
+
+def stop_waiting(method: ServerMethod, s: Any, own: Any) -> Any:
+    """`StopsWaiting.stop_waiting`; the state of any other method stays as it is."""
+    return method.stop_waiting(s, own) if isinstance(method, StopsWaiting) else s
+
+
+def slice_of(fragments: Fragments, k: int, part: Tensor, index: int, count: int) -> Tensor:
+    """Return the slice of fragment ``k`` that belongs to share ``index`` of ``count``.
+
+    ``part`` is that fragment, or the slice already.
+    """
+    return part[fragments.slices(index, count)[k]] if len(part) == fragments.sizes[k] else part
+
 
 Handler = Callable[..., tuple[Any, Any, Message]]
 """Takes the shared state, the visiting worker's state, its message and any totals of `ServerMethod.sums`; returns both
@@ -192,7 +259,7 @@ class ParameterServer:
             self._settings, self._absent = settings, absent
             self._use(method)
 
-    def set_rate(self, lr: Any) -> None:
+    def set_lr(self, lr: Any) -> None:
         """Set the learning rate for the next visit to ``lr``, which the visiting worker's script has set.
 
         ``lr`` is a number, or a list with one number for each gradient, of which the server uses the last. None means
@@ -206,16 +273,16 @@ class ParameterServer:
         if lr is not None and self.dial is None:
             dial = dial_of(self._given)
             if dial is None:
-                raise ValueError(f"the rate {lr:g}: the rate of {self._given!r} is a schedule of its own")
+                raise ValueError(f"the learning rate {lr:g}: that of {self._given!r} is a schedule of its own")
             self.dial, self.base = dial, dial.value
-            self._use(with_rate(self._given, dial))
+            self._use(with_lr(self._given, dial))
         if self.dial is not None:
-            self.dial.value = self.base * self.rate_share if lr is None else lr
+            self.dial.value = self.base * self.lr_share if lr is None else lr
 
     @property
-    def rate_share(self) -> float:
+    def lr_share(self) -> float:
         """The factor by which the number of present workers lowers the method's own learning rate: see `ByWorkers`."""
-        own = rate_of(self._given) if self.dial is None else self.base
+        own = lr_of(self._given) if self.dial is None else self.base
         return own.share(len(self.own)) if isinstance(own, ByWorkers) else 1.0
 
     def inform(self, worker: int, costs: Costs) -> None:

@@ -20,8 +20,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from .descent import SGD, Adam, AdamW, Rule, axpy
-from .groups import Grouped, Settings, grouped
+from .descent import SGD, Adam, AdamW, Grouped, Rule, Settings, axpy, grouped
 from .master import Master, MasterState, Number, Stale, WorkerState
 from .method import Combining, GradientServer, Message, Method, only_sends_gradients
 from .schedule import rate

@@ -7,7 +7,7 @@ from torch import Tensor
 
 from .fragments import Fragmentation, Fragments
 from .method import Combining, Message, ServerMethod
-from .shards import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
+from .server import KeepsShare, StopsWaiting, for_share, sends_shares, stop_waiting
 from .values import require, require_kind
 
 

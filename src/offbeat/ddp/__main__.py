@@ -8,10 +8,9 @@ import shlex
 import sys
 from pathlib import Path
 
-from .._base.log import printable
-from .._base.redaction import without_secrets, without_values
+from .._base.log import printable, without_secrets, without_values
+from ..cli.display import for_sh
 from ..cli.program import checked, import_variables, script_variables
-from ..cli.quoting import for_sh
 from . import hooks
 from .host import start_early_at_rank_0
 from .settings import DdpSettings

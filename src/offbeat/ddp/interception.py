@@ -17,13 +17,12 @@ from torch.optim import Optimizer
 from .._base.log import WORKER, show_by_default
 from ..compat import patches
 from ..core.method import Method
-from ..core.signatures import signature_of
+from ..core.values import signature_of
 from ..unchanged.interception import Call, Interception
 from .host import start_early
-from .progress import ScriptProgress
-from .reducer import keeps_reducer
+from .rounds import ScriptProgress
 from .settings import DdpSettings
-from .wrappers import Wrappers, refuse, world_size
+from .wrappers import Wrappers, keeps_reducer, refuse, world_size
 
 if TYPE_CHECKING:  # they take a second to import, which the processes of a loader are spared
     from ..unchanged.training import UnchangedTraining

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .._base.token import is_loopback
+from .._base.security import is_loopback
 from ..core.method import Method
 from ..core.periodic import PeriodicMethod
 from ..runtime.jobs import find_job

@@ -11,8 +11,7 @@ from torch.optim import Optimizer
 
 from .._base.log import announce
 from ..core.adaptation import has_penalty, like_ddp
-from ..core.descent import AdamW, Tempo
-from ..core.groups import Settings, grouped
+from ..core.descent import AdamW, Settings, Tempo, grouped
 from ..core.method import Method, ServerMethod
 from ..core.periodic import PeriodicMethod
 from ..core.values import brief
@@ -22,16 +21,15 @@ from ..replica.data.passes import Passes
 from ..replica.evaluations import EvaluationWatch
 from ..replica.exit import was_done
 from ..replica.joining import membership
-from ..replica.optim.naming import name_of
+from ..replica.optim.inspection import name_of
 from ..replica.optim.optimizer import OptimizerBinding
 from ..replica.process_group import listen_to_collectives
 from ..runtime.worker.driver import Terms
 from ..unchanged.training import ScriptReplica
 from .job import RankJob
-from .progress import ScriptProgress
-from .reducer import for_worker, keeps_reducer
-from .rounds import RoundGuard
+from .rounds import RoundGuard, ScriptProgress
 from .run_model import ModelRequests, RankEvaluations
+from .wrappers import for_worker, keeps_reducer
 
 WARM_UP = 100
 """The gradients of all ranks over which a server's Adam warms up after a resume, since it has no moments."""
@@ -70,7 +68,7 @@ class RankBinding(OptimizerBinding):
         """Return the factor that gives AdamW DDP's weight decay, although a server applies it for each gradient."""
         if self.served is None or not isinstance(grouped(self.served).groups[0], AdamW) or method.combines == "mean":
             return 1.0
-        return 1 / like_ddp(method, workers, "adaptive").rate / (1 if has_penalty(method) else workers)
+        return 1 / like_ddp(method, workers, "adaptive").lr_factor / (1 if has_penalty(method) else workers)
 
     def settings_at_tempo(self) -> list[Settings]:
         return [row._replace(weight_decay=row.weight_decay * self._decay) for row in super().settings_at_tempo()]
@@ -121,7 +119,11 @@ class RankReplica(ScriptReplica):
         optimizer, tempo = name_of(self._manager.binding.given), self._manager.binding.tempo
         if self._is_synchronous:
             return f"all-reduce: DDP averages the gradients of the {self._job.size} ranks, for the script's {optimizer}"
-        lr = "the script's learning rate" if tempo.rate == 1 else f"{tempo.rate:.3g} times the script's learning rate"
+        lr = (
+            "the script's learning rate"
+            if tempo.lr_factor == 1
+            else f"{tempo.lr_factor:.3g} times the script's learning rate"
+        )
         why = WHY["sum" if self.worker.is_clocked else method.combines].format(self._job.size)
         gain = "" if self._manager.binding.gain == 1 else f", times the gain of {self._manager.binding.gain:g}"
         return f"{brief(method)} {why}. To keep DDP's step{gain}, {optimizer} gets {lr}"
@@ -193,7 +195,7 @@ class RankReplica(ScriptReplica):
         that asks.
         """
         worker, method = self.worker, self.worker.terms.method
-        is_average = isinstance(method, PeriodicMethod) and method.averages_all and worker.free
+        is_average = isinstance(method, PeriodicMethod) and method.averages_all and worker.request.free
         first, *others = self._job.gather(worker.node.step if is_average and not self._rounds.is_exchanging else -1)
         if (isinstance(method, ServerMethod) and not worker.is_clocked) or (first >= 0 and set(others) == {first}):
             return None

@@ -21,7 +21,7 @@ from ..replica.data.passes import Passes
 from ..replica.evaluations import EvaluationWatch
 from ..replica.process_group import listen_to_collectives
 from .job import RankJob
-from .progress import ScriptProgress
+from .rounds import ScriptProgress
 
 POLL, TICK = 0.05, 0.005
 """Seconds between two looks for a request of another rank, and between two looks of a rank that waits."""

@@ -8,15 +8,19 @@ worker then only records the steps.
 import functools
 import weakref
 from collections.abc import Callable
-from typing import Any, NoReturn
+from dataclasses import dataclass
+from typing import Any, ClassVar, NoReturn
 
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ..compat import patches
+from ..core.method import Message, Method, RuleMethod
+from ..core.periodic import PeriodicMethod
+from ..methods.all_reduce import AllReduce
 from ..unchanged.interception import Call
-from .progress import ScriptProgress
+from .rounds import ScriptProgress
 
 HOOK = (
     "DDP is to use a communication hook, as also for its mixed precision, and the method takes the place of that "
@@ -149,3 +153,26 @@ def _buffers_of(wrapper: DistributedDataParallel) -> dict[str, Tensor]:
     """Its buffers apart from running statistics."""
     modules = (pair for pair in wrapper.named_modules() if not getattr(pair[1], "track_running_stats", False))
     return {name: t for prefix, module in modules for name, t in module.named_buffers(prefix, recurse=False)}
+
+
+def keeps_reducer(method: Method) -> bool:
+    """Whether DDP's own reducer goes on averaging the gradients under this ``method``."""
+    return type(method) is AllReduce
+
+
+def for_worker(method: Method) -> Method:
+    """Return the method that a rank's worker runs: ``method`` itself, unless DDP's reducer does its work."""
+    return _Averaged() if keeps_reducer(method) else method
+
+
+@dataclass(frozen=True)
+class _Averaged(RuleMethod, PeriodicMethod):
+    """The method of a worker whose gradients DDP has averaged already. It exchanges nothing."""
+
+    averages_all: ClassVar[bool] = True
+
+    def contribute(self, w: Any) -> None:
+        return None
+
+    def absorb(self, w: Any, mean: Message | None) -> Any:
+        return w

@@ -6,9 +6,8 @@ from pathlib import Path
 
 from .._base.throughput import Throughput
 from ..trace import Note, Trace, salvaged
-from ..watch.curve import GradientSums
-from ..watch.overview import OverviewReader, is_long
-from ..watch.view import View
+from ..watch.follow import OverviewReader, is_long
+from ..watch.view import GradientSums, View
 
 
 class Excerpt(Trace):

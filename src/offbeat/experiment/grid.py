@@ -7,25 +7,21 @@ from itertools import count, groupby, islice, product
 from typing import Any, cast
 
 from ..core.descent import Rule
-from ..core.limits import limit_of
+from ..core.lr import local_rule
 from ..core.method import Method
 from ..core.problem import Point, Problem, is_batched
-from ..core.rates import local_rule
 from ..core.schedule import Rate, Warmup
 from ..core.server_optimizer import server_rule
-from ..core.signatures import signature_of
-from ..core.values import refuse, require, require_count
+from ..core.values import limit_of, refuse, require, require_count, signature_of
 from ..methods import AsyncAdam, find
 from ..names import constructor, names, read
-from ..simulator.cluster import Cluster
-from ..simulator.faults import Fault
-from ..simulator.gradients import AUTO, Count, fastest
+from ..simulator.cluster import Cluster, Fault
+from ..simulator.gradients import AUTO, Count, fastest, torch_threads
 from ..simulator.network import Network
 from ..simulator.simulation import Simulation
 from ..simulator.speed import Gamma, Speed
 from ..tasks import Digits
 from .cells import Key, digest
-from .threads import torch_threads
 
 LONGEST_LABEL = 60
 """Characters in a label that a grid makes for a method object."""

@@ -12,17 +12,16 @@ from typing import Any, NamedTuple, Protocol
 
 import loky
 
-from .._base.cpus import cpus
-from ..core.limits import check_count, limit_of
+from .._base.machine import cpus
+from ..core.values import check_count, limit_of
 from ..errors import CellFailed, Failure
-from ..simulator.gradients import Count, check_batched
+from ..simulator.gradients import Count, check_batched, torch_threads
 from ..simulator.run import Run
 from ..simulator.simulation import Simulation, run_all
 from ..trace import Event
 from .cells import Cell, Key
 from .comparison import Comparison
 from .grid import Grid
-from .threads import torch_threads
 
 REPORT_EVERY = 1.0
 """Seconds between two reports on the progress of a cell."""

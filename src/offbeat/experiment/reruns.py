@@ -7,11 +7,11 @@ import torch
 
 from ..core.problem import Problem
 from ..names import read
+from ..simulator.gradients import torch_threads
 from ..simulator.replay import replay
 from ..simulator.run import Run
 from ..simulator.simulate import simulate
 from ..trace import Event, Trace
-from .threads import torch_threads
 
 
 def rerun(trace: Trace, problem: Problem | None = None, watch: Callable[[Event], None] | None = None) -> Run:

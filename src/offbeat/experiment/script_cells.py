@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from .._base.children import TICK
-from .._base.redaction import without_values_of
+from .._base.log import without_values_of
 from ..core.method import Local, Method
 from ..overlay.simulated.journal import Fact
 from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
@@ -22,8 +22,7 @@ from ..simulator.speedup import fastest_step
 from .cells import ALONE, Cell, Curve, Key, stems_of
 from .scores import NoScore, Score
 from .script_comparison import UNFINISHED, ScriptComparison
-from .script_files import CELLS, DOWNLOADS
-from .script_inputs import INPUTS, Inputs
+from .script_files import CELLS, DOWNLOADS, INPUTS, Inputs
 from .script_run import CRASHED, REFUSED, ScriptProcess, ScriptResult, UserProgram
 
 

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .._base import hash_seed, last_words, start_seed
+from .._base import last_words, seeds
 from .._base.children import KILLED, TERMINATED, Child
 from .._base.files import append_privately, replace_text
 from .._base.json import dumps
-from .._base.redaction import without_values_of
+from .._base.log import without_values_of
 from ..core.method import Method
 from ..replica.simulated import folder as files
 from ..replica.simulated.folder import BEGUN, NOTES, TRACE, SimulationOrder, SimulationStatus
@@ -94,8 +94,8 @@ class ScriptProcess:
             "OFFBEAT_METHOD": "" if method is None else repr(method),
             last_words.VARIABLE: str((folder / LAST_WORDS).absolute()),
             # so that a script without a seed of its own is repeated exactly, too
-            start_seed.VARIABLE: str(order.seed % start_seed.SEEDS),
-            hash_seed.VARIABLE: hash_seed.choose_seed(""),
+            seeds.START_VARIABLE: str(order.seed % seeds.START_SEEDS),
+            seeds.HASH_VARIABLE: seeds.choose_seed(""),
         }
         if not order.is_cell:
             self.child = Child(program.command, variables, shares_terminal=True)

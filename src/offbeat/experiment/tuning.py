@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import torch
 
+from ..core.lr import lr_of, with_lr
 from ..core.method import Method
 from ..core.problem import Problem
-from ..core.rates import rate_of, with_rate
 from ..core.schedule import Schedule
 from ..core.values import refuse, require
 from .cells import Cell
@@ -125,11 +125,11 @@ def tune(grid: Grid, *, jobs: int | None = None, watch: Callable[[Cell], None] |
     stages = {label: search.stages() for label, search in searches.items()}
 
     def entry(label: str, factor: float, remark: str = "") -> tuple[str, Method]:
-        lr = rate_of(grid.lineup[label])
+        lr = lr_of(grid.lineup[label])
         if lr is None:
             refuse(grid, "methods", label, "it has no learning rate to tune: name its field `lr`, or leave it out")
         text = f"times {factor:g}" if isinstance(lr, Schedule) else f"{lr * factor:g}"
-        return f"{label}, rate {text}{remark}", with_rate(grid.lineup[label], lr * factor)
+        return f"{label}, rate {text}{remark}", with_lr(grid.lineup[label], lr * factor)
 
     plain = replace(grid, lr=None, momentum=None, weight_decay=None)  # the lineup has these settings already
     while trials := [(label, factor) for label in stages for factor in next(stages[label], ())]:

@@ -4,6 +4,7 @@ One thread serves all connections: it passes each event to the state, and carrie
 that calls `Host.run` does what may block, such as writing files. The network's lock keeps the two apart.
 """
 
+import contextlib
 import logging
 import math
 import threading
@@ -15,33 +16,114 @@ from typing import Any
 
 from torch import Tensor
 
+from .._base.formats import Corrupt
+from .._base.security import require_secret
 from .._base.throughput import Names
-from .._base.token import require_secret
+from ..core.compression import Malformed
+from ..core.method import Message
 from ..kernels import background, pages
+from ..kernels.vector import vectors
 from ..run_folder.archive import Archive
 from ..run_folder.checkpoint_store import CheckpointStore
 from ..run_folder.model_file import model_content
 from ..run_folder.weights import Weights
 from ..runtime.net.actor import Actor
+from ..runtime.net.incoming import Incoming
 from ..runtime.net.system import SYSTEM, System
 from ..runtime.protocol.accounts.lifecycle import End
-from ..runtime.protocol.accounts.note_table import OUTPUT
+from ..runtime.protocol.accounts.notes import OUTPUT
 from ..runtime.protocol.accounts.requests import DeclareSharing, Lead
 from ..runtime.protocol.config import RunConfig
 from ..runtime.protocol.host import HostState
 from ..runtime.protocol.hosting.admission import Parse
 from ..runtime.protocol.hosting.needs import MIN_STAGING
 from ..runtime.protocol.hosting.sessions import State
+from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit
+from ..runtime.protocol.wire.form import Form
 from ..runtime.protocol.wire.frames import AskHost, Frame, Guest, Hello, Jobs, Model, PartTaken, Push
 from ..runtime.shutdown import SIGNAL_SKEW
 from ..storage import snapshot
-from .computations import Computations
+from ..tensors.parcel import Parcel, Payload
 from .ending import Evaluator, Finalizer, Stop, StopRequest
 from .persistence import Persistence
 from .reception import Reception
 from .recording import NoticeBoard, TraceRecorder, carried
 from .recovery import Recovery, StateBuilder
+
+
+class Computations:
+    """The work that other threads do for a host, so that its own thread stays free to serve connections.
+
+    Messages are unpacked while they arrive, and new states are computed while the replies leave. The state changes in
+    between, at once, and only for a message that is complete.
+
+    All methods are called under the network's lock. ``wake`` is called from other threads as they get on.
+    """
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._incoming: dict[Link, Incoming] = {}
+        self._storing: list[background.BackgroundJob] = []
+        self._is_prepared = False
+        self.seconds = 0.0
+        """The seconds that the computations which have ended have taken: see `collect`."""
+
+    def unpack(self, link: Link, form: Form, unpack: Callable[[Message], Message]) -> None:
+        """Begin with the message that is about to arrive at ``link``."""
+        incoming = self._incoming[link] = Incoming(lambda: form, unpack, self._wake)
+        link.sinks[f.Push] = incoming.receive
+
+    def prepare(self, state: Any) -> None:
+        """Get the memory for a server's ``state``, once. Its vectors of zeros would take theirs during the first
+        rounds."""
+        if not self._is_prepared and (floats := [v for v in vectors(state) if v.is_floating_point()]):
+            background.warm(sum(map(len, floats)), floats[0].dtype)
+        self._is_prepared = True
+
+    def store(self, states: Any) -> None:
+        """Carry out a `Store`."""
+        self._storing.append(background.evaluate(states, self._wake))
+
+    def delay(self, link: Link) -> bool:
+        """Whether the complete payload of ``link`` must wait: for its unpacking, or for a `store` that still has the
+        memory of an earlier one."""
+        if (incoming := self._incoming.get(link)) is not None:
+            incoming.expect_no_more()
+        self.collect()
+        return self.is_storing or (incoming is not None and incoming.is_busy)
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether a `store` has not ended."""
+        return not all(job.is_done for job in self._storing)
+
+    def finish(self, link: Link, payload: Payload | None = None) -> None:
+        """End the unpacking at ``link``, and give its result to ``payload`` if that has arrived."""
+        if (incoming := self._incoming.pop(link, None)) is not None:
+            del link.sinks[f.Push]
+            if isinstance(payload, Parcel):
+                self.seconds += incoming.seconds
+                with contextlib.suppress(
+                    Corrupt, Malformed
+                ):  # the run's mode finds that itself, and refuses the worker
+                    if (message := incoming.result()) is not None:
+                        payload.set_unpacked(message)
+            incoming.close()
+
+    def drop_closed(self) -> None:
+        """`finish` for the connections that have ended."""
+        for link in [link for link in self._incoming if not link.open]:
+            self.finish(link)
+
+    def collect(self) -> None:
+        """Count and forget the jobs that have ended. Raises the error of one."""
+        while self._storing and self._storing[0].is_done:
+            job = self._storing.pop(0)
+            self.seconds += job.seconds
+            if job.error is not None:
+                raise job.error
+
 
 MODEL_PATIENCE = 2.0
 """Seconds for which a coordinator that is asked to stop waits for the models of its peers, or its grace if longer."""

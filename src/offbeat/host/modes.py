@@ -137,7 +137,7 @@ class AutomaticMode(HostMode[WorkerSession]):
 
     def load_kernels(self) -> None:
         if self.shared.broker.is_on:
-            self.shared.packers.moves.kernels()
+            self.shared.packers.weight_deltas.kernels()
 
     def _apply_delta(self, session: WorkerSession, delta: CompleteDelta) -> None:
         """Let the server's model follow the main worker's weight ``delta``, and record its steps. Raises `Refusal`."""
@@ -171,7 +171,7 @@ class AutomaticMode(HostMode[WorkerSession]):
 
         The first checkpoint also begins a lineage: see `storage.lineage`.
         """
-        run, lineage, records = self.run, self.run.dispatcher.line, self.run.records
+        run, lineage, records = self.run, self.run.dispatcher.lineage, self.run.records
         records.add_leases(session, f.Progress(used=list(request.spent)))
         if not lineage.number:
             lineage.number = run.incarnation = run.incarnation + 1

@@ -163,7 +163,7 @@ class Persistence:
         self._schedule.note_saved(self._now() - began + uploads)
         with self._network.lock:  # the first snapshot is quicker than the next, because most of it is zeros
             least, expected = state.records.interval, state.mode.model.state_bytes / COPY_BYTES_PER_SECOND + uploads
-            if not (state.dispatcher.line.number and self._newest_checkpoint):  # else a crash goes back to that
+            if not (state.dispatcher.lineage.number and self._newest_checkpoint):  # else a crash goes back to that
                 self.note_saved()
         self._schedule.plan(self._now(), least, state.config.every is not None, expected)
 
@@ -181,7 +181,9 @@ class Persistence:
             self._has_told_use = True
             snapshot, checkpoint = state.mode.model.state_bytes, 0
             weights = admission.parameters * admission.dtype.itemsize
-            if state.dispatcher.line.number:  # the host's state is then zeros but for the model, and those take no room
+            if (
+                state.dispatcher.lineage.number
+            ):  # the host's state is then zeros but for the model, and those take no room
                 sizes = [STATE_DTYPES[name].itemsize for name in admission.description.dtypes]
                 snapshot = weights
                 checkpoint = ADAM_COPIES * admission.parameters * max(sizes, default=admission.dtype.itemsize)
@@ -194,13 +196,13 @@ class Persistence:
     def usable_checkpoint(self) -> str:
         """The name of the newest checkpoint, if the run may go back to it; else empty."""
         name = self._newest_checkpoint
-        return name if name and place_of(name)[0] == self._state().dispatcher.line.number else ""
+        return name if name and place_of(name)[0] == self._state().dispatcher.lineage.number else ""
 
     def pass_on_checkpoints(self) -> None:
         """Look for a new checkpoint of the main worker, and send the guests the parts that are due."""
         with self._network.lock:
             state = self._state()
-            lineage = state.dispatcher.line.number
+            lineage = state.dispatcher.lineage.number
         if not lineage:
             return
         name, size = self._checkpoints.latest(lineage)

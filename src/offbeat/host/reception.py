@@ -18,8 +18,8 @@ import msgspec
 
 from .._base.files import replace_text
 from .._base.formats import Corrupt
-from .._base.hash_seed import DEFAULT_SEED, VARIABLE
 from .._base.json import dumps
+from .._base.seeds import DEFAULT_SEED, HASH_VARIABLE
 from .._base.throughput import Names
 from ..run_folder.model_file import MODEL
 from ..runtime.net.reactor import Owner, Reactor
@@ -105,7 +105,7 @@ class Reception:
             self._stored = msgspec.json.decode((self.folder / PROGRAM).read_bytes(), type=Program)
         with contextlib.suppress(OSError, msgspec.DecodeError):
             text = (self.folder / SEATS).read_bytes()
-            self._seats.restore(msgspec.json.decode(text, type=dict[str, tuple[int, int]]))
+            self._seats.load_state_dict(msgspec.json.decode(text, type=dict[str, tuple[int, int]]))
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
         is_stranger = isinstance(frame, f.Hello) and not self._takes(link, frame)
@@ -208,7 +208,7 @@ class Reception:
             self._first_seat = seat
         self.log.info(f"{seat.name} is here, with worker {', '.join(map(str, seat.workers))}")
         with contextlib.suppress(OSError):  # the disk is full
-            replace_text(self.folder / SEATS, dumps(self._seats.content()))
+            replace_text(self.folder / SEATS, dumps(self._seats.state_dict()))
             if guest is self._first:
                 replace_text(self.folder / PROGRAM, msgspec.json.encode(guest.program).decode(), private=True)
         return seat
@@ -228,9 +228,9 @@ class Reception:
     def _differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[ProgramDifference]:
         """How a guest's program and its hash seed differ from the run's."""
         found = self._program_differences(guest, has_begun, here)
-        if guest.hash_seed not in ("", self.hash_seed) and VARIABLE not in guest.own:
-            what = f"{VARIABLE} is {guest.hash_seed} {here} and {self.hash_seed} in the run"
-            found.append(ProgramDifference(what, f"unset it, or {may_differ(VARIABLE)}"))
+        if guest.hash_seed not in ("", self.hash_seed) and HASH_VARIABLE not in guest.own:
+            what = f"{HASH_VARIABLE} is {guest.hash_seed} {here} and {self.hash_seed} in the run"
+            found.append(ProgramDifference(what, f"unset it, or {may_differ(HASH_VARIABLE)}"))
         return found
 
     def _program_differences(self, guest: f.Guest, has_begun: bool, here: str) -> list[ProgramDifference]:
@@ -266,7 +266,7 @@ class Reception:
         """What users call the workers of the machines that have a seat."""
         return Names.of(
             {"name": name, "first": first, "workers": workers}
-            for name, (first, workers) in self._seats.content().items()
+            for name, (first, workers) in self._seats.state_dict().items()
         )
 
     def present(self) -> list[str]:

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from .._base.log import without_secrets
 from .._base.provenance import versions
-from .._base.redaction import without_secrets
 from .._base.throughput import SHARED_TRAFFIC, Throughput
 from ..core.loops import messages
 from ..run_folder.archive import Archive
@@ -183,7 +183,7 @@ def carried(payload: Payload) -> int:
 def _subject(frame: f.Frame) -> str:
     """`Traffic.what` for the payload of a frame."""
     match frame:
-        case f.MovePiece() | f.GradientPiece():
+        case f.WeightDeltaPiece() | f.GradientPiece():
             return SHARED_TRAFFIC
         case f.Reply():
             return "replies"

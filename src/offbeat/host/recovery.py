@@ -13,10 +13,10 @@ from typing import Any
 
 from torch import Tensor
 
-from .._base.cpus import memory
+from .._base.machine import memory
 from ..auto.choice import Automatic
 from ..run_folder.archive import Archive
-from ..run_folder.checkpoint_store import CheckpointStore, described, gone_back, is_copy, line_of, setback_to
+from ..run_folder.checkpoint_store import CheckpointStore, described, gone_back, is_copy, lineage_of, setback_to
 from ..run_folder.model_file import model_content
 from ..run_folder.trace_writer import length_before
 from ..run_folder.weights import Weights
@@ -185,7 +185,7 @@ class Recovery:
 
     def _goes_back(self, checkpoint: Checkpoint | None) -> bool:
         """Whether the run is to continue from a ``checkpoint`` at which it does not stand yet."""
-        return checkpoint is not None and checkpoint.name != self._state.dispatcher.line.stands_at
+        return checkpoint is not None and checkpoint.name != self._state.dispatcher.lineage.stands_at
 
     def _admit_main_at(
         self,
@@ -213,7 +213,7 @@ class Recovery:
                 text += self._keep_abandoned(checkpoint.position + setback.steps)
             self._restore_checkpoint(checkpoint, text)
             return
-        lineage = self._state.dispatcher.line
+        lineage = self._state.dispatcher.lineage
         if checkpoint is None and lineage.number and self._state.gradients and not lineage.stands_at:
             self._archive.log.warning(NONE_COPIED if is_takeover else NO_CHECKPOINT.format(self._checkpoints.folder))
         with self._network.locked():
@@ -225,7 +225,7 @@ class Recovery:
         x = checkpoint.vector(old.admission.dtype)
         with archive.writing:
             with self._network.locked():
-                if old.dispatcher.line.number != line_of(checkpoint.outline).number:  # it has ended meanwhile
+                if old.dispatcher.lineage.number != lineage_of(checkpoint.outline).number:  # it has ended meanwhile
                     actor.act(old.admit_main)
                     return
                 old.run.now = self._recorder.now()
@@ -302,5 +302,5 @@ def _resumption(state: HostState, path: Path, saved: dict[str, Any], lost: int, 
         text += "that is a guest's copy of the run: any later minibatches are repeated, and the trace begins here"
     text += time.strftime(". It was saved %a %H:%M:%S", time.localtime(path.stat().st_mtime))
     if any(key.is_in_epoch for key in state.leases.passes):
-        text += f", in epoch {state.leases.epoch()}"
+        text += f", in epoch {state.leases.passes.epoch()}"
     return text

@@ -18,16 +18,15 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ..core.rates import parts_of
+from ..core.lr import parts_of
 from ..replica.data.passes import Passes, PassPlan
 from ..replica.data.shard import Shard
 from ..replica.data.sources import inner_loader
 from ..replica.manager import ReplicaManager
 from ..replica.optim.optimizer import OptionalOptimizer
 from ..replica.replica import Replica, manager_of, step_without_update
-from ..runtime.protocol.accounts.done import Done
-from ..runtime.protocol.accounts.minibatches import EPOCHS
-from ..runtime.protocol.accounts.note_table import IDENTITY
+from ..runtime.protocol.accounts.minibatches import EPOCHS, Done
+from ..runtime.protocol.accounts.notes import IDENTITY
 from ..runtime.protocol.accounts.requests import ContinueFrom
 from ..runtime.worker.driver import Driver
 from ..shared_steps.script.micro_batches import MicroBatches
@@ -93,7 +92,7 @@ def join_as_library(
             p.requires_grad_(False)
     manager.sharing.expect_waits(in_any_step=False)
     if left_out := [name for name, p in model.named_parameters() if p.requires_grad and p not in stepped]:
-        manager.passes.warn_once(
+        manager.passes.host.warn_once(
             "left out",
             f"{manager.worker.terms.method.name} also trains {len(left_out)} parameters that are in no optimizer, such "
             f"as {left_out[0]}: to keep them as they are, call their requires_grad_(False)",
@@ -129,7 +128,7 @@ def run_identity(passes: Passes) -> str:
     Worker 0 draws it; resumes and takeovers keep it.
     """
     if not passes.is_main:
-        passes.run_epoch()  # waits until worker 0 has begun, and so has written its notes
+        passes.host.run_epoch()  # waits until worker 0 has begun, and so has written its notes
     text = passes.notes.agree(IDENTITY, secrets.token_hex(16)) or ""
     if not re.fullmatch(r"[0-9a-f]{0,32}", text):  # it becomes a part of file names
         raise ValueError(f"the run's identity is {text[:50]!r}, which offbeat has not drawn: start another run")
@@ -138,7 +137,7 @@ def run_identity(passes: Passes) -> str:
 
 def begin_after_epochs(passes: Passes, epochs: int, steps_per_epoch: int) -> None:
     """Let a new run begin after the ``epochs`` that a checkpoint has completed. The run's total leaves them out."""
-    passes.request(ContinueFrom(Done(EPOCHS, epochs, steps_per_epoch, (), epochs)))
+    passes.host.request(ContinueFrom(Done(EPOCHS, epochs, steps_per_epoch, (), epochs)))
 
 
 # steps
@@ -274,7 +273,7 @@ def report_lack(passes: Passes, text: str) -> None:
 
     If this is the main worker, the run ends as incomplete.
     """
-    passes.tell(text, is_lacking=passes.is_main)
+    passes.host.tell(text, is_lacking=passes.is_main)
 
 
 def report_evaluation(worker: Driver, metrics: Mapping[str, Any], judged_by: str, is_higher_better: bool) -> None:
@@ -288,4 +287,4 @@ def report_evaluation(worker: Driver, metrics: Mapping[str, Any], judged_by: str
     if figures := {name: float(value) for name, value in numbers}:
         if judged_by not in figures:
             judged_by, is_higher_better = next((name for name in figures if "loss" in name.lower()), ""), False
-        worker.note_evaluation(figures, judged_by, is_higher_better)
+        worker.observer.note_evaluation(figures, judged_by, is_higher_better)

@@ -233,7 +233,7 @@ def decode_sparse(pointers: Any, numbers: Any) -> int:
 
 @kernel
 def fold(pointers: Any, numbers: Any) -> int:
-    """`core.sketch.folded`, and after its numbers the largest magnitude of the input."""
+    """`core.compression.folded`, and after its numbers the largest magnitude of the input."""
     n, width = numbers[2], numbers[3]
     x, sums, signs = (
         carray(pointers[0], n, F),

@@ -9,6 +9,7 @@ old pages of each block that is rewritten, and so a second copy of the state. A 
 """
 
 import contextlib
+import ctypes
 import mmap
 import sys
 import weakref
@@ -110,3 +111,15 @@ def _add_slab(room: int) -> None:
                 slab.madvise(advice)
     _places[room] += SLAB // room
     _free[room][:0] = [(slab, offset) for offset in range(SLAB - room, -1, -room)]
+
+
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
+
+
+def trim_heap() -> None:
+    """Return the free parts of glibc's heap to the system, after many tensors were dropped.
+
+    glibc keeps the memory of dropped tensors if smaller objects lie between them.
+    """
+    if _malloc_trim is not None:
+        _malloc_trim(0)

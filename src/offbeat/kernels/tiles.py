@@ -183,7 +183,7 @@ def group_scales(rows: Array, columns: Array, start: int, n: int, scales: Array)
         row, column, done = row + 1, 0, done + count
 
 
-def pack_move(pointers: Any, numbers: Any) -> int:
+def pack_weight_delta(pointers: Any, numbers: Any) -> int:
     """Quantize the difference between the weights and their mirror, and add the rounded difference to the mirror.
 
     The words are the weights, the mirror, the output bytes, the count of numbers, and the bits. It fails unless all are
@@ -300,5 +300,5 @@ def fingerprint(pointers: Any, numbers: Any) -> int:
 
 
 def addresses() -> dict[str, int]:
-    kernels = pack_move, pack_gradient, unpack, fingerprint
+    kernels = pack_weight_delta, pack_gradient, unpack, fingerprint
     return {each.__name__: compiled_kernel(each).address for each in kernels}

@@ -54,7 +54,7 @@ class ServerStatus:
     end: End = End.TRAINING
     """What the end of the run waits for."""
     is_done: bool = False
-    """See `HostMachine.is_done`."""
+    """See `HostState.is_done`."""
     stopped: frozenset[int] = frozenset()
     """Workers that have left because they were asked to."""
     sent_away: frozenset[int] = frozenset()

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
@@ -141,3 +142,31 @@ def _numbered(default: Path) -> Iterator[Path]:
 def _number(path: Path, default: Path) -> int:
     text = path.name[len(default.name) + 1 :]
     return int(text) if text.isdecimal() and path.is_dir() else 0
+
+
+NAMES = {True: ".pause", False: ".unpause"}
+
+
+@dataclass(frozen=True)
+class PauseRequest:
+    """Carries ``offbeat pause`` and ``offbeat unpause`` to a launcher, on any system and without a port.
+
+    The request is an empty file in the launcher's ``folder``. The launcher answers by removing it.
+    """
+
+    folder: Path
+
+    @property
+    def is_pending(self) -> bool:
+        return any((self.folder / name).exists() for name in NAMES.values())
+
+    def make(self, pauses: bool) -> None:
+        (self.folder / NAMES[pauses]).touch()
+
+    def take(self) -> bool | None:
+        """Remove a request. Returns whether it is to pause; None if there is none."""
+        for pauses, name in NAMES.items():
+            with contextlib.suppress(OSError):
+                (self.folder / name).unlink()
+                return pauses
+        return None

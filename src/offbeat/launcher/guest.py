@@ -17,11 +17,11 @@ from copy import copy
 from pathlib import Path
 from typing import Any
 
+from .._base.children import Request
 from .._base.files import whole_file
 from .._base.formats import OtherVersion
 from .._base.json import dumps
 from .._base.log import LAUNCH
-from .._base.stopping import Request
 from ..errors import LinkLost
 from ..host.reception import PART
 from ..run_folder.model_file import MODEL, export_file

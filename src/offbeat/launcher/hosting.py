@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from .._base import stopping
+from .._base import children
 from .._base.log import SERVER
 from ..errors import LinkLost
 from ..runtime.jobs import Job
@@ -63,7 +63,7 @@ def host(run: Rendezvous, failed: Callable[[], bool], interrupted: Callable[[], 
     command += ["--import", *run.imports] if run.imports else []
     command += ["--resume"] if resumed else []
     environment = {**os.environ, "OFFBEAT_TOKEN": run.token}
-    environment.pop(stopping.VARIABLE, None)  # the server outlives this process, and its restarts
+    environment.pop(children.VARIABLE, None)  # the server outlives this process, and its restarts
     with open(out / "server.log", "ab") as log:
         process = subprocess.Popen(
             command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log

@@ -12,15 +12,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .._base.awake import kept_awake, may_fall_asleep
-from .._base.children import TICK, await_output
+from .._base.children import TICK, Request, await_output, stop_signals
 from .._base.json import numbers
 from .._base.last_words import VARIABLE, LastWords
 from .._base.log import LAUNCH, printable
-from .._base.stopping import Request, stop_signals
-from .._base.token import read_token
+from .._base.machine import kept_awake, may_fall_asleep
+from .._base.security import read_token
 from ..runtime.shutdown import GRACE
-from .echoes import Echoes
 from .events import (
     Dismissed,
     Effect,
@@ -36,10 +34,10 @@ from .events import (
     Start,
     Terminate,
 )
-from .pausing import PauseRequest
+from .folder import PauseRequest
 from .processes import LogFile, Process
 from .supervisor import Phase, RunOutcome, Supervisor
-from .terminal import VirtualTerminal, plain
+from .terminal import Echoes, VirtualTerminal, plain
 
 if TYPE_CHECKING:
     from .guest import GuestLauncher

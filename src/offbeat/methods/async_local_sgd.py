@@ -21,7 +21,7 @@ from torch import Tensor
 
 from ..core.descent import SGD, Rule, axpy, count
 from ..core.method import ServerMethod
-from ..core.schedule import Rate, rate, require_rate
+from ..core.schedule import Rate, rate, require_lr
 from ..core.values import ByWorkers, require, require_count, require_kind
 
 
@@ -77,7 +77,7 @@ class AsyncLocalSGD(ServerMethod, name="async-local-sgd"):
     def __post_init__(self) -> None:
         require_kind(self, "rule", Rule, "SGD(0.05)")
         require_count(self, "period")
-        require_rate(self, "outer_lr")
+        require_lr(self, "outer_lr")
 
     # worker
 

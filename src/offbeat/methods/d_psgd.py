@@ -9,7 +9,10 @@ AD-PSGD, at worker i:   g = gradient at x_i
 
 from dataclasses import KW_ONLY, dataclass
 
-from ..core.gossip import AveragingGossipMethod
+from torch import Tensor
+
+from ..core.gossip import AveragingGossipMethod, PairGossipMethod
+from ..core.method import Descending
 from ..core.topology import Ring, Topology
 from ..core.values import refuse
 
@@ -41,3 +44,33 @@ class DPSGD(AveragingGossipMethod, name="d-psgd"):
                 self.topology,
                 "does not conserve the mean: take Ring(), RandomMatching(), ..., or SGP",
             )
+
+
+@dataclass(frozen=True)
+class ADPSGD(PairGossipMethod, name="ad-psgd"):
+    """Asynchronous decentralised parallel SGD: workers average their models in pairs, and no worker waits for a round.
+
+    Lian, Zhang, Zhang, Liu. Asynchronous Decentralized Parallel Stochastic Gradient Descent. ICML 2018.
+    arXiv:1710.06952.
+    We have not checked this against the paper's text. We know the method from the code of stochastic gradient push.
+    Differences from the paper: an exchange (a visit) changes both models by the same difference d, so the mean is
+    conserved even if one of them has changed before the answer arrives. The graph need not be bipartite, because a
+    worker answers visits at any time. As in the paper, visits change a model while its gradient is computed, and the
+    gradient is then applied to the changed model. A worker's own visit takes place during that computation too, and
+    costs time only if it takes longer. In a real run a worker's first visit follows its first gradient, because the
+    script may load weights before then.
+    Weight decay is part of the rule. It acts on the parameters to which the gradient is applied; with your own
+    optimizer, on those at which the gradient was computed. Evaluation uses the mean of all models. If a worker crashes,
+    its own progress is lost, but no visit is left half done. A worker that leaves cleanly visits one more worker first.
+    A new worker copies the model of a running one, which changes the mean.
+    """
+
+    def offer(self, w: Descending) -> Tensor:
+        return w.x
+
+    def meet(self, w: Descending, msg: Tensor) -> tuple[Descending, Tensor]:
+        d = 0.5 * (w.x - msg)
+        return w._replace(x=w.x - d), d
+
+    def settle(self, w: Descending, reply: Tensor) -> Descending:
+        return w._replace(x=w.x + reply)

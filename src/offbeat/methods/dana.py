@@ -12,14 +12,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.descent import Rule, axpy
-from ..core.groups import Grouped
+from ..core.descent import Grouped, Rule, axpy
 from ..core.master import Correction, Master, MasterState, Number, WorkerState
 from ..core.method import GradientServer
 from ..core.schedule import Rate, rate
 from ..core.tree import unused
 from ..core.values import ByWorkers
-from .dc_asgd import DelayCompensation
+from .corrections import DelayCompensation
 
 DEFAULT_LR = ByWorkers(0.05, 8)
 """The default learning rate falls beyond 8 workers. The look-ahead cancels the momenta of the other workers, and not

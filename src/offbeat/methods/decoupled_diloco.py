@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from ..core.descent import SGDState, axpy, count
-from ..core.merge import Merge, Offers
+from ..core.fragments import Merge, Offers
 from ..core.values import require, require_count
 from .streaming_diloco import Fragment, LearnerState, StreamingDiLoCo, Synchronizer
 

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ..core.descent import SGD, AdamW, SGDState
+from ..core.lr import local_rule
 from ..core.method import Local
 from ..core.periodic import InnerMethod, OuterMethod
-from ..core.rates import local_rule
-from ..core.schedule import Rate, require_rate
+from ..core.schedule import Rate, require_lr
 from ..core.values import require
 
 
@@ -47,7 +47,7 @@ class DiLoCo(OuterMethod, name="diloco"):
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.outer_lr is not None:
-            require_rate(self, "outer_lr")
+            require_lr(self, "outer_lr")
         momentum = self.outer_momentum
         require(self, "outer_momentum", momentum is None or 0 <= momentum < 1, "must be in [0, 1), or None")
 

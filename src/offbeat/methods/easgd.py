@@ -13,7 +13,7 @@ from torch import Tensor
 
 from ..core.descent import SGD, Rule, axpy, count
 from ..core.method import Descending, ServerMethod
-from ..core.schedule import Rate, rate, require_rate
+from ..core.schedule import Rate, rate, require_lr
 from ..core.values import require, require_count, require_kind, require_nonnegative
 
 
@@ -88,7 +88,7 @@ class EASGD(_Centre):
     """L2 penalty, at least 0."""
 
     def __post_init__(self) -> None:
-        require_rate(self, "lr")
+        require_lr(self, "lr")
         super().__post_init__()
         require_nonnegative(self, "weight_decay")
 

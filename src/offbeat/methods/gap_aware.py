@@ -16,8 +16,7 @@ from ..core.descent import count
 from ..core.master import Correction, Number, Stale
 from ..core.schedule import Rate
 from ..core.values import ByWorkers, require
-from .asgd import ASGD
-from .async_adam import AsyncAdam
+from .asgd import ASGD, AsyncAdam
 from .dana import DanaZero
 
 

@@ -15,10 +15,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.descent import axpy, count
-from ..core.groups import Grouped, has_momentum
+from ..core.descent import Grouped, axpy, count, has_momentum
 from ..core.method import GradientServer
-from ..core.schedule import Rate, rate, require_rate
+from ..core.schedule import Rate, rate, require_lr
 from ..core.values import require, require_nonnegative
 
 
@@ -80,7 +79,7 @@ class GEM(GradientServer):
     """L2 penalty, at least 0."""
 
     def __post_init__(self) -> None:
-        require_rate(self, "lr")
+        require_lr(self, "lr")
         require(self, "momentum", 0 <= self.momentum < 1, "must be in [0, 1)")
         require(self, "kappa", 0 < self.kappa < math.inf, "must be a finite number above 0")
         require(self, "pi_max", self.pi_max > 0, "must be above 0")

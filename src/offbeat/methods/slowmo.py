@@ -16,9 +16,9 @@ import torch
 from torch import Tensor
 
 from ..core.descent import axpy
+from ..core.lr import local_rule
 from ..core.method import Message
 from ..core.periodic import Nested, OuterMethod
-from ..core.rates import local_rule
 from ..core.values import require
 
 

@@ -28,9 +28,9 @@ from ..core.compression import (
     encoded_size,
 )
 from ..core.descent import AdamW, Rule, count
-from ..core.merge import Merge, Offers
+from ..core.fragments import Merge, Offers
 from ..core.method import ServerMethod
-from ..core.schedule import Rate, rate, require_rate
+from ..core.schedule import Rate, rate, require_lr
 from ..core.tree import unused
 from ..core.values import require, require_count, require_kind
 
@@ -348,7 +348,7 @@ class SparseLoCo(ServerMethod, name="sparse-loco"):
         require_count(self, "overlap", 0)
         require_count(self, "overtime", 0)
         require_count(self, "log")
-        require_rate(self, "outer_lr")
+        require_lr(self, "outer_lr")
         require(self, "seconds", self.seconds is None or 0 < self.seconds < math.inf, "must be above 0, or None")
         require(self, "grace", self.grace is None or 0 <= self.grace < math.inf, "must be at least 0, or None")
         require(self, "grace", self.grace is None or self.seconds is not None, "must be None without seconds")

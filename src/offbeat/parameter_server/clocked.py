@@ -26,9 +26,10 @@ from ..kernels import pages
 from ..runtime.protocol.accounts.minibatches import Opening, RunRound
 from ..runtime.protocol.accounts.requests import AskCheckpoint, CheckpointTerms, Grant, LeaseRequest
 from ..runtime.protocol.wire.frames import Progress
-from ..runtime.worker.driver import Conduct, Driver, Farewell, Terms
+from ..runtime.worker.driver import Conduct, Driver, Terms
 from ..runtime.worker.host_link import HostLink
 from ..runtime.worker.lease_book import LeaseBook, Stage, Ticket
+from ..runtime.worker.reports import Farewell
 from .exchange import Exchange, RemoteServer, own_copy
 from .worker import Worker
 

@@ -17,7 +17,7 @@ from torch import Tensor
 from ..core.compression import Malformed
 from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod
-from ..core.shards import slice_of
+from ..core.server import slice_of
 from ..core.tree import leaves, rebuild
 from ..errors import LinkLost, MessageRejected
 from ..kernels import blocks, compiler
@@ -34,7 +34,8 @@ from ..runtime.worker.ranks import RankGroup
 from ..tensors.description import ModelDescription
 from ..tensors.parcel import Parcel, Payload, block_digests
 from ..tensors.values import Values
-from .server import VisitForms, forms, vector_lengths
+from .hosted_model import VisitForms, forms
+from .server import vector_lengths
 
 
 class Exchange(Protocol):

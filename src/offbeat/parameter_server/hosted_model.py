@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
 from ..core.clocked import ClockedMethod
+from ..core.descent import Grouped
 from ..core.fragments import Fragments
-from ..core.groups import Grouped
 from ..core.method import Message, ServerMethod
 from ..core.server import Handler, ParameterServer
 from ..core.tree import is_unused, leaves, rebuild, require_tensors

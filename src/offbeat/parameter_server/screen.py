@@ -69,15 +69,15 @@ class Screen:
         ``is_trained`` has left its first weights behind, which may have been tiny.
         """
         own = self._records[worker].extents
-        if own and extent.length <= OVER_USUAL * own[-1].length:  # as nearly always
+        if own and extent.norm <= OVER_USUAL * own[-1].norm:  # as nearly always
             return False
         known = own if len(own) >= KNOWN else self._of_all()
-        usual = max((each.length * math.sqrt(max(1.0, extent.steps / each.steps)) for each in known), default=0.0)
-        if not extent.length > OVER_USUAL * usual:
+        usual = max((each.norm * math.sqrt(max(1.0, extent.steps / each.steps)) for each in known), default=0.0)
+        if not extent.norm > OVER_USUAL * usual:
             return False
-        if extent.length > HUGE or not (known or is_trained):
-            return extent.length > HUGE
-        return extent.length > (OVER_MODEL if known and not extent.has_edits else FAR_OVER_MODEL) * model() > 0
+        if extent.norm > HUGE or not (known or is_trained):
+            return extent.norm > HUGE
+        return extent.norm > (OVER_MODEL if known and not extent.has_edits else FAR_OVER_MODEL) * model() > 0
 
     def has_strayed(self, report: Progress) -> bool:
         """Whether a worker's ``report`` shows that it has been far from the model: see `OVER_LOSS`."""
@@ -94,7 +94,7 @@ class Screen:
 
     def accept(self, worker: int, extent: Extent) -> None:
         """Record an update that the model has taken. One without steps or a norm shows nothing."""
-        if extent.steps > 0 and 0 < extent.length < math.inf:
+        if extent.steps > 0 and 0 < extent.norm < math.inf:
             record = self._records[worker]
             record.extents.append(extent)
             record.doubt, record.accepted = max(0, record.doubt - 1), record.accepted + 1

@@ -23,10 +23,9 @@ from torch import Tensor
 
 from .._base.formats import Corrupt
 from ..core.clocked import Extent
-from ..core.compression import Malformed
+from ..core.compression import Malformed, sketch
 from ..core.method import GradientServer, Message, ServerMethod
 from ..core.server import NotFinite, ParameterServer
-from ..core.sketch import sketch
 from ..core.tree import finite, leaves, rebuild
 from ..kernels.vector import Vector, is_large, sample
 from ..kernels.visits import unpacker
@@ -344,7 +343,7 @@ class Inspector:
             session.worker, extent, lambda: float(sketch(self._model.started.x()).norm()), is_trained
         ):
             return False
-        is_finite = extent.length < math.inf
+        is_finite = extent.norm < math.inf
         what = "far larger than its usual ones" if is_finite else "not finite"
         self.refuse(session, f"has sent an update that is {what}", is_finite)
         if not is_finite:  # at all workers, in a run that cannot roll back
@@ -507,8 +506,8 @@ def set_numbers(server: ParameterServer, report: f.Progress, part: slice = WHOLE
         server.set_settings(report.settings, [(a - part.start, b - part.start) for a, b in spans if a < b])
         return
     if report.scheduled:
-        report.rates, report.scheduled = [lr and lr * server.rate_share for lr in report.rates], False
-    server.set_rate(report.rates or None)
+        report.lrs, report.scheduled = [lr and lr * server.lr_share for lr in report.lrs], False
+    server.set_lr(report.lrs or None)
 
 
 def vector_lengths(message: Message) -> list[int]:

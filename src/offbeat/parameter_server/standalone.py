@@ -8,9 +8,8 @@ from torch import Tensor
 
 from ..core.loops import Begin, EndRound, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, StepFits, loop
 from ..core.method import Message, Method, ServerMethod
-from ..core.periodic import OuterMethod
+from ..core.periodic import OuterMethod, StepTimes
 from ..core.problem import Shapes
-from ..core.rounds import StepTimes
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import finite
 from ..errors import MessageRejected
@@ -21,8 +20,9 @@ from ..runtime.protocol.accounts.leases import Leases
 from ..runtime.protocol.accounts.minibatches import remedy
 from ..runtime.protocol.accounts.requests import Grant, HostRequest, LeaseRequest, Response
 from ..runtime.protocol.wire.frames import Progress
-from ..runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
+from ..runtime.worker.driver import PLAIN, Conduct, Driver, Terms
 from ..runtime.worker.lease_book import Stage
+from ..runtime.worker.reports import NO_REMARKS, Farewell, Remarks
 from ..tensors.values import Values
 from .exchange import Exchange
 from .server import set_numbers

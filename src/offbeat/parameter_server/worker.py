@@ -26,9 +26,10 @@ from ..runtime.protocol.accounts.requests import (
     WriteNote,
 )
 from ..runtime.protocol.wire.frames import Progress
-from ..runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms, lasting_copy
+from ..runtime.worker.driver import PLAIN, Conduct, Driver, Terms, lasting_copy
 from ..runtime.worker.host_link import HostLink
 from ..runtime.worker.lease_book import Stage
+from ..runtime.worker.reports import NO_REMARKS, Farewell, Remarks
 from .exchange import Exchange, own_copy
 from .standalone import StandaloneServer
 

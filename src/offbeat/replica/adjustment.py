@@ -18,9 +18,9 @@ from torch import Tensor
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from ..core.descent import Tempo
+from .data.learning_rates import Group
 from .data.passes import Passes
-from .data.rates import Group
-from .optim.momentum import DECLARATION, KnownMomenta, Momentum, Setting
+from .optim.inspection import DECLARATION, KnownMomenta, Momentum, Setting
 
 MIN_AGE, MAX_STEPS = 10, 100
 """The warm-up lasts as many steps as a worker has taken so far, up to `MAX_STEPS`. There is none before `MIN_AGE`."""
@@ -205,8 +205,8 @@ class Adjustment:
             self._warm_ups[worker.incarnation] = (step / steps for step in range(1, steps))
         tempo = worker.tempo(self._keeps_momentum).times(self._run_tempo())
         if (weight := self.passes.weight) != 1 and self.steps_alone():  # the linear rule, or for Adam the square root
-            tempo = tempo._replace(rate=tempo.rate * (weight**0.5 if is_adaptive else weight))
-        return tempo._replace(rate=tempo.rate * next(self._warm_ups[worker.incarnation], 1.0))
+            tempo = tempo._replace(lr_factor=tempo.lr_factor * (weight**0.5 if is_adaptive else weight))
+        return tempo._replace(lr_factor=tempo.lr_factor * next(self._warm_ups[worker.incarnation], 1.0))
 
     def _warm_up_steps(self) -> int:
         """The steps over which the learning rate of an adaptive optimizer rises, in an incarnation that begins now."""
@@ -226,13 +226,13 @@ class Adjustment:
         group = self.optimizer.param_groups[number]
         momentum = Momentum() if tempo.size == 1 else self._momenta.of(number)
         self._warn_of(momentum)
-        factor, lr = tempo.rate, group.get("lr")
+        factor, lr = tempo.lr_factor, group.get("lr")
         if self._is_compiled and _refuses_tensor(group):
             factor = 4.0 ** round(math.log(factor, 4))
         shortened = momentum.averages if lr is None else momentum.averages + momentum.sums
         settings: dict[Setting, Any] = {each: tempo.momentum(float(each.read(group))) for each in shortened}
         for each in momentum.sums:
-            factor = tempo._replace(rate=factor).momentum_rate(float(each.read(group)))
+            factor = tempo._replace(lr_factor=factor).sgd_lr_factor(float(each.read(group)))
         return settings if lr is None else settings | {LR: lr * factor}
 
     def _warn_of(self, momentum: Momentum) -> None:

@@ -5,8 +5,15 @@ statistics for the global model. Otherwise `BufferExchange` averages the buffers
 first.
 """
 
-from typing import Literal
+import contextlib
+import logging
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any, Literal, NamedTuple
 
+import torch
 from torch import nn
 
 from .._base.formats import Corrupt
@@ -19,7 +26,262 @@ from ..runtime.worker.host_link import connected, receive_entries
 from ..runtime.worker.ranks import RankGroup
 from ..tensors.description import STATE_DTYPES
 from ..tensors.tensor_bytes import parts
-from .batch_norm import BatchNormStatistics
+from .module_calls import Arguments, CallLinker, CallListener, ModuleHooks, RecordedCall, tensors_in
+
+MINIBATCHES = 20
+"""Calls of each module that are kept at most."""
+BYTES = 256 << 20
+"""Bytes that the tensors of all these calls have at most; the last call is always kept."""
+UNREACHED = (
+    "the batch norm statistics of {} do not fit the run's weights, because the script computes their input outside of the "
+    "model's modules, or in compiled code. Put that code into the forward of a module of the model, and call this module, "
+    'or pass buffers="average"'
+)
+FAILED = (
+    "the batch norm statistics do not fit the run's weights, because the model could not be called again ({}). Pass "
+    'buffers="average" for the mean of all workers\' statistics'
+)
+
+
+class Detour(NamedTuple):
+    """Two modules between whose calls the script computes something itself.
+
+    The module around both is called in their place.
+    """
+
+    first: nn.Module  # has got the data
+    second: nn.Module  # has a norm, and has got a tensor that the script has computed
+
+
+class BatchNormStatistics:
+    """Recomputes the running statistics of a model's batch norm layers, so that they fit the global model.
+
+    A worker collects its own statistics where it takes gradients, which may be far from the global model: DANA's point
+    is a look-ahead. So this class records the last minibatches, and passes them through the model again once that holds
+    the global model. `torch.optim.swa_utils.update_bn` does the same with a loader.
+
+    The script may call any modules of the model: see `module_calls`. If it computes something between two of them, as a
+    ``forward`` does that it calls directly, the module around both is called in their place. That counts only if a
+    trial shows that this passes the data on unchanged, and reaches the second one.
+    """
+
+    def __init__(self, model: nn.Module, log: logging.Logger) -> None:
+        """Does nothing if no layer of the model has running statistics."""
+        self.model, self.log = model, log
+        self.layers: list[Any] = [module for module in model.modules() if _has_statistics(module)]
+        self.calls: dict[RecordedCall, Detour | None] = {}
+        """The calls to repeat, the oldest first. One that another depends on is repeated with that one."""
+        modules = list(model.modules()) if self.layers else []
+        self._layers_in = {module: list(filter(_has_statistics, module.modules())) for module in modules}
+        self._parents = {child: module for module in modules for child in module.children()}
+        self._frozen: set[nn.Module] = set()  # layers that were not in training mode at their last call
+        self._trained: set[nn.Module] = set()  # layers that were, since the last `recompute`
+        self._in_eval: set[nn.Module] = set()  # those in modules that this step has called in evaluation mode
+        self._fresh: set[nn.Module] = set()  # those that the last `recompute` has made fit the weights
+        self._called: set[nn.Module] = set()  # the modules that the script has called with gradients
+        self._linker = CallLinker()
+        self._open: RecordedCall | None = None  # the call that is under way
+        self._entry: RecordedCall | None = None  # the last one with nothing but data
+        self._detoured: set[nn.Module] = set()  # the modules that are to get those data too
+        self._works: dict[tuple[nn.Module, Detour], bool] = {}  # the results of trials
+        self._trial: dict[nn.Module, list[torch.Tensor]] | None = None  # the first input of each module in one
+        self._counts = Counter[nn.Module]()  # how often each layer was called again
+        self._tracked: list[int] | None = None  # each layer's count of minibatches, after the first step
+        self.misfit = ""
+        """Why some statistics are those of other weights; empty if none are."""
+        listener = CallListener(self.record, self._note_output)
+        self._hooks = ModuleHooks(model, listener) if self.layers else None
+
+    def recompute(self, common: Callable[[int], int] = lambda count: count) -> None:
+        """Set the statistics to their mean over the recorded minibatches, at the current parameters.
+
+        Other buffers, the count of minibatches and the random states are not changed. If the model raises, that is
+        logged and the statistics are not changed either. ``common`` maps this rank's number of recorded calls to the
+        lowest one of all ranks.
+        """
+        if self._hooks is None:
+            return
+        self._record_compiled()
+        calls = list(self.calls)[len(self.calls) - common(len(self.calls)) :]
+        fresh: set[nn.Module] = set()
+        if calls and len(self._frozen) < len(self.layers):
+            try:
+                with self._repeating(self._hooks):
+                    fresh = self._repeat(calls)
+            except Exception as error:
+                what = str(error).splitlines()[0][:200] if str(error) else type(error).__name__
+                self.misfit = FAILED.format(what)
+                self.log.warning(self.misfit)
+                self.calls.clear()
+        self._fresh, self._trained = fresh, set()
+        self._warn_of_others(fresh)
+
+    def note_step(self) -> None:
+        """Called at each step, outside of the model's code."""
+        if self._hooks is not None:
+            self._record_compiled()
+            self._frozen |= self._in_eval - self._trained  # a script may also switch modes between its steps
+            self._entry, self._in_eval = None, set()
+            if self._tracked is None:
+                self._tracked = self._minibatches()
+                self._hooks.deepen(self._called)
+
+    def record(self, module: nn.Module, arguments: Arguments | None) -> None:
+        """Record a call of a ``module`` with gradients. None: its arguments are computed, and not known."""
+        self._called.add(module)
+        call = None if arguments is None else self._linker.call_of(module, arguments)
+        if call is not None and module is self.model:  # whatever has made its input is no part of the run
+            call.is_stale = False
+        if call is not None and not (call.sources or call.is_stale):
+            self._entry, self._detoured = call, set()
+        is_large = call is not None and call.is_stale and call.bytes > BYTES // MINIBATCHES
+        self._open = None if is_large or module is self.model else call
+        if not (layers := self._layers_in.get(module)):
+            return
+        if not module.training:
+            self._in_eval.update(layers)
+            return
+        training = {layer for layer in layers if layer.training}
+        self._frozen, self._trained = self._frozen.union(layers) - training, self._trained | training
+        if call is not None and not call.is_stale:
+            self._keep(call, None)
+            return
+        self._add_detour(module)
+        if call is not None and not (is_large or module is layers[0] or training <= self._fresh):
+            self._keep(call, None)  # with an old input, the module's own weights are at least the present ones
+
+    def close(self) -> None:
+        """Stop recording, and drop what was recorded."""
+        self.calls.clear()
+        self._entry = self._open = None
+        if self._hooks is not None:
+            self._hooks.close()
+            self._hooks = None
+
+    # recording
+
+    def _note_output(self, output: Any) -> None:
+        call, self._open = self._open, None
+        if call is not None:
+            self._linker.note_output(call, output)
+
+    def _record_compiled(self) -> None:
+        assert self._hooks is not None
+        for module, arguments in self._hooks.take_compiled():
+            self.record(module, arguments)
+        self._open = None
+
+    def _add_detour(self, second: nn.Module) -> None:
+        """Keep the last data for the innermost module with a ``forward`` around theirs and the ``second`` one."""
+        if self._entry is None:
+            return
+        detour, inner = Detour(self._entry.module, second), set(self._around(second))
+        has_both = (module for module in self._around(detour.first) if module in inner)
+        outer = next((module for module in has_both if type(module).forward is not nn.Module.forward), None)
+        if outer is not None and outer not in self._detoured and self._works.get((outer, detour), True):
+            self._detoured.add(outer)
+            self._keep(replace(self._entry, module=outer), detour)
+
+    def _around(self, module: nn.Module) -> Iterator[nn.Module]:
+        while module in self._parents:
+            yield (module := self._parents[module])
+
+    def _keep(self, call: RecordedCall, detour: Detour | None) -> None:
+        due = [] if call.is_stale else list(call.sources)
+        while due:  # the nearest with norms: these have replaced the ones before them
+            source = due.pop()
+            self.calls.pop(source, None)
+            due += () if self._layers_in.get(source.module) else source.sources[:1]
+        self.calls[call] = detour
+        for old in [other for other in self.calls if other.module is call.module][:-MINIBATCHES]:
+            del self.calls[old]
+        while len(self.calls) > 1 and sum(other.bytes for other in self.calls) > BYTES:
+            del self.calls[next((other for other in self.calls if other.is_stale), next(iter(self.calls)))]
+
+    # repeating
+
+    def _repeat(self, calls: list[RecordedCall]) -> set[nn.Module]:
+        """Returns the layers whose statistics now fit the weights."""
+        exact = [call for call in calls if not call.is_stale and self._is_valid(call, self.calls[call])]
+        self._counts.clear()
+        for call in exact:
+            call.repeat()
+        fresh = set(self._counts)
+        for layer in filter(fresh.__contains__, self.layers):  # they still normalise by the minibatch
+            layer.momentum = 0.0
+        for call in calls:
+            if call.is_stale and not (fresh | self._frozen).issuperset(self._layers_in[call.module]):
+                call.repeat()
+        return fresh
+
+    def _is_valid(self, call: RecordedCall, detour: Detour | None) -> bool:
+        if detour is not None and (call.module, detour) not in self._works:
+            inputs = self._trial = {}
+            with contextlib.suppress(Exception):  # its ``forward`` may take anything
+                call.repeat()
+            self._trial, data = None, tensors_in(call.arguments)
+            given = inputs.get(detour.first, [])
+            is_same = len(given) == len(data) and all(map(torch.equal, given, data))
+            self._works[call.module, detour] = is_same and detour.second in inputs
+        return detour is None or self._works[call.module, detour]
+
+    def _before_repetition(self, module: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Let a layer take the unweighted mean over its calls."""
+        if self._trial is not None:
+            self._trial.setdefault(module, tensors_in((args, kwargs)))
+        elif _has_statistics(module) and module not in self._frozen and (module.momentum or not self._counts[module]):
+            if not self._counts[module]:
+                module.reset_running_stats()
+            self._counts[module] += 1
+            module.momentum = 1 / self._counts[module]
+
+    @contextlib.contextmanager
+    def _repeating(self, hooks: ModuleHooks) -> Iterator[None]:
+        """Inside of ``with``, calls change only the statistics of the layers that they reach, and none on an error."""
+        buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
+        settings = [(layer, layer.momentum, layer.training) for layer in self.layers]
+        devices = {buffer.device for buffer in buffers.values() if buffer.device.type == "cuda"}
+        is_compiled = "torch._dynamo" in sys.modules  # each momentum would be compiled anew
+        eager: Any = torch.compiler.set_stance("force_eager") if is_compiled else contextlib.nullcontext()
+        new, hook = set[int](), self._before_repetition
+        watched = self._called.union(self.layers)
+        handles = [module.register_forward_pre_hook(hook, prepend=True, with_kwargs=True) for module in watched]
+        try:
+            with hooks.paused(), eager, torch.random.fork_rng(list(devices)), torch.no_grad():
+                for layer in self.layers:
+                    layer.training = layer not in self._frozen
+                yield
+            layers: list[Any] = list(self._counts)
+            new = {id(t) for layer in layers for t in (layer.running_mean, layer.running_var)}
+        finally:
+            for handle in handles:
+                handle.remove()
+            for layer, momentum, training in settings:
+                layer.momentum, layer.training = momentum, training
+            with torch.no_grad():
+                for name, buffer in self.model.named_buffers():
+                    if id(buffer) not in new and name in buffers:
+                        buffer.copy_(buffers[name])
+
+    def _minibatches(self) -> list[int]:
+        return [int(layer.num_batches_tracked) for layer in self.layers]
+
+    def _warn_of_others(self, fresh: set[nn.Module]) -> None:
+        """Say once which layers are trained, and not ``fresh``."""
+        if self.misfit or self._tracked is None or fresh | self._frozen == set(self.layers):
+            return
+        counts = zip(self.layers, self._tracked, self._minibatches(), strict=True)
+        used = {layer for layer, first, last in counts if last > first} - fresh - self._frozen
+        trained = {layer for layer in used if all(p.requires_grad for p in layer.parameters())}
+        if names := [name for name, module in self.model.named_modules() if module in trained]:
+            self.misfit = UNREACHED.format(", ".join(names[:3]) + (" and others" if names[3:] else ""))
+            self.log.warning(self.misfit)
+
+
+def _has_statistics(module: nn.Module) -> bool:
+    norm = isinstance(module, nn.modules.batchnorm._NormBase)
+    return norm and bool(module.track_running_stats) and module.running_mean is not None
+
 
 Policy = Literal["fresh", "average", "first", "own"]
 RULES = ("average", "first")

@@ -27,15 +27,21 @@ from .._base.formats import OtherVersion
 from ..errors import MustRestart
 from ..parameter_server.clocked import ClockedWorker
 from ..runtime.protocol.accounts.requests import CheckpointTerms
-from ..runtime.protocol.hosting.save_schedule import CHECKPOINT_COST, COPY_RATE, SaveSchedule
+from ..runtime.protocol.hosting.save_schedule import CHECKPOINT_COST, COPY_BYTES_PER_SECOND, SaveSchedule
 from ..runtime.worker.lease_book import Stage, Ticket
 from ..runtime.worker.run_copy import changes_of
 from ..storage.checkpoint import CHECKPOINTS, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from ..storage.container import Damaged
 from ..storage.lineage import place_of
 from .data.passes import Passes
-from .kept import KeptObjects
-from .script_state import ScheduleState, generator_states, load_buffers, load_generator_states, small_buffers
+from .script_state import (
+    KeptObjects,
+    ScheduleState,
+    generator_states,
+    load_buffers,
+    load_generator_states,
+    small_buffers,
+)
 from .worker_files import WorkerFiles
 
 LONG_STEP = 1.0
@@ -209,9 +215,9 @@ class CheckpointManager:
                 draft.add(name, state)
             except ValueError as error:
                 text = f"its checkpoints lack the state of its {name}, because {error}: a restart would not be exact"
-                passes.warn_host(f"checkpoint of {name}", text)
+                passes.host.warn_host(f"checkpoint of {name}", text)
                 lapse = lapse or f"a checkpoint has lacked the state of the {name}"
-        self._saves.plan(self._worker.now(), terms.interval, terms.is_fixed, draft.size / COPY_RATE)
+        self._saves.plan(self._worker.now(), terms.interval, terms.is_fixed, draft.size / COPY_BYTES_PER_SECOND)
         draft.add("own", {"lapse": lapse, "interval": self._saves.interval, "is_between": moment.is_between})
         draft.seal()
         return draft
@@ -234,7 +240,7 @@ class CheckpointManager:
         try:
             checkpoint = Checkpoint(path)
         except (Damaged, OtherVersion, OSError) as error:
-            self._passes.warn_host("checkpoint", f"it cannot continue from {path} ({error})")
+            self._passes.host.warn_host("checkpoint", f"it cannot continue from {path} ({error})")
             return None
         self._is_exact, self._newest = bool(terms.checkpoint), name
         return checkpoint
@@ -245,7 +251,7 @@ class CheckpointManager:
         for weight, dtype in zip(passes.model.flat.tensors, self._worker.terms.dtypes, strict=False):
             if str(weight.dtype) != dtype:
                 passes.note_lapse(f"worker 0 has continued in {weight.dtype}")
-                passes.warn_host(
+                passes.host.warn_host(
                     "dtype",
                     f"it trains in {weight.dtype} a run that has begun in {dtype}, so the weights are rounded to "
                     "bfloat16 on their way. To avoid that, continue with the dtype of the first main worker",
@@ -285,7 +291,7 @@ class CheckpointManager:
         self._saves.plan_restart(self._worker.now(), checkpoint.interval, restarts)
         self._worker.log.info(f"worker 0 continues from its checkpoint of step {checkpoint.position:,}")
         if restarts > 1:
-            passes.warn_host(
+            passes.host.warn_host(
                 "restarts",
                 f"it has continued from its checkpoint of step {checkpoint.position:,} {restarts} times, so it writes the "
                 f"next one sooner: after {self._saves.interval:.3g} s",
@@ -335,7 +341,7 @@ class CheckpointManager:
                 text += f". The optimizer of step {self.loaded_step:,} is of other weights, and is not used"
         if self._files is None:
             text += NO_FOLDER
-        passes.warn_host("no checkpoint", text)
+        passes.host.warn_host("no checkpoint", text)
 
     # a step
 
@@ -346,7 +352,7 @@ class CheckpointManager:
         self._is_shared, self._sound_steps = is_shared, sound_steps
         if not self._is_main or worker.left:
             return
-        with passes.guard.driving(), worker.waiting():
+        with passes.guard.driving(), worker.reporter.waiting():
             self._await_reading()
             # other workers may have been stopped too, before they had added their parts to a sum of the evaluation
             may_lack_sums = self._has_new_pass and self._phase is StepPhase.BETWEEN and passes.has_sums
@@ -369,7 +375,7 @@ class CheckpointManager:
         worker = self._worker
         if self._joins is None:
             self._joins = worker.joins
-            worker.note_shared_step()
+            worker.remote.applicant.note_shared_step()
             if worker.terms.step and not (
                 self._is_exact or self._is_continued or self._passes.lapse or self._passes.guard.steps
             ):
@@ -382,7 +388,7 @@ class CheckpointManager:
         self._collect()
         is_long = now >= self._began + LONG_STEP
         self._began = now
-        is_due = self._writing is None and (now >= self._saves.due or worker.wants_checkpoint)
+        is_due = self._writing is None and (now >= self._saves.due or worker.status.wants_checkpoint)
         is_stopped = guard.terminating()
         if not (is_stopped or is_due or is_long):
             return
@@ -397,7 +403,7 @@ class CheckpointManager:
         """Begin to write a checkpoint of the present step's start, if the host grants one."""
         worker = self._worker
         self._objects.save()
-        if worker.report.losses:  # the host's accounts must have all steps
+        if worker.reporter.report.losses:  # the host's accounts must have all steps
             self._passes.model.master()
         terms = worker.ask_checkpoint(self._spent)
         if not terms.name:
@@ -424,7 +430,7 @@ class CheckpointManager:
         """Call this before an optimizer changes the weights."""
         if self._phase is StepPhase.ELSEWHERE and self._pending is None and self._writing is None:
             return
-        with self._worker.lock, self._worker.waiting():  # another thread may be writing the last checkpoint
+        with self._worker.lock, self._worker.reporter.waiting():  # another thread may be writing the last checkpoint
             self._await_reading()
             if self._pending is not None and not self._worker.left:  # the script no longer shares its steps
                 self._restore(is_at_start=False)
@@ -476,7 +482,7 @@ class CheckpointManager:
 
     def _warn_of(self, writing: PendingWrite, cause: str) -> None:
         fallback = "go back to an earlier one" if self._newest else f"lack {LACKING}"
-        self._passes.warn_host(
+        self._passes.host.warn_host(
             f"checkpoint: {cause.partition(',')[0]}",
             f"its checkpoint of step {writing.position:,} cannot be written to {writing.path.parent} ({cause}), so a "
             f"restart would {fallback}. It tries again with the next one: see that the disk works and has room",

@@ -37,14 +37,12 @@ from multiprocessing.util import Finalize
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from .._base.children import KILLED
-from .._base.stopping import Request, follow_parent, terminate_self
+from .._base.children import KILLED, Request, follow_parent, terminate_self
 from ..compat import patches
 from ..errors import LinkLost, MustRestart
 from ..runtime.net.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
-from .loader_signals import DeferredSigterm
-from .script_pause import LONGEST, ScriptPause
+from .signals import LONGEST, DeferredSigterm, ScriptPause
 
 if TYPE_CHECKING:
     from ..runtime.worker.driver import Driver

@@ -6,9 +6,9 @@ restart. The others wait before they would leave it too far behind: see `Attenda
 """
 
 from ..runtime.protocol.accounts.minibatches import NEAR
-from ..runtime.protocol.accounts.note_table import INTERVALS
+from ..runtime.protocol.accounts.notes import INTERVALS
 from .data.passes import Passes
-from .kept import KeptObjects
+from .script_state import KeptObjects
 
 
 class Intervals:
@@ -67,13 +67,13 @@ class Intervals:
         if passes.alone:
             return steps
         if missed := [due for due in steps if not passes.attendance.is_near(due, interval, step)]:
-            passes.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
+            passes.host.report_missed(f"step {missed[0]}" if len(missed) == 1 else f"steps {missed[0]} to {missed[-1]}")
         return steps[len(missed) :]
 
     def close(self) -> None:
         """Name the run's last step if the script has not had it, as when it was stopped in that step."""
         passes = self.passes
-        if passes.alone or not passes.is_at_end or passes.has_plain_epochs:
+        if passes.alone or not passes.is_at_end or passes.numbering.has_plain_epochs:
             return
         if any(last < passes.global_step - self._is_early for last in self._reached.values()):
-            passes.report_missed(f"step {passes.global_step}")
+            passes.host.report_missed(f"step {passes.global_step}")

@@ -5,28 +5,31 @@ connects, seeds the worker's random generators, and warns of a GPU that only emu
 stage.
 """
 
+import contextlib
 import multiprocessing
 import os
+import random
 import sys
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import torch
 from torch import nn
 
 from .._base.log import WORKER, show_by_default
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod
 from ..core.method import Method
+from ..core.seeds import derive
 from ..entry import enter
 from ..errors import LinkLost
 from ..launcher.hosting import host, worker_folder
-from ..model.block_parameters import parameters_of
-from ..model.parameters import Parameters
+from ..model.parameters import Parameters, parameters_of
 from ..names import launched_method, load, read
 from ..overlay import workers as overlays
-from ..runtime.protocol.accounts.note_values import LoadMarks
+from ..runtime.protocol.accounts.notes import LoadMarks
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.describe import Introduction, module_hello
 from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
@@ -35,20 +38,75 @@ from ..runtime.worker.ranks import RankGroup
 from .buffers import BufferPolicy, Policy
 from .data.schedulers import checked
 from .edits import ParameterGuard, StepMonitor
-from .emulation import watch_emulation
 from .exit import ExitGuard, failed, interrupted, was_done
-from .guesses.own_checkpoint import loaded_into
+from .guesses.own_progress import loaded_into
 from .local_files import local_files
 from .model_sync import ModelSync
 from .models import ONE_MODEL, Model, cast_quantized_biases, one_module
-from .optim.advice import caveat, dropped_setting, in_force, outlook
-from .optim.combined import CombinedOptimizer
+from .optim.inspection import CombinedOptimizer, name_of
 from .optim.lockstep import OptimizerLockstep
-from .optim.naming import name_of
-from .optim.optimizer import OptimizerBinding
+from .optim.optimizer import OptimizerBinding, caveat, dropped_setting, in_force, outlook
 from .per_worker import is_meant
 from .process_group import has_process_group, refuse_ranks
-from .seeds import seed_streams
+
+
+def seed_streams(*numbers: int) -> None:
+    """Seed torch (on all devices), ``random`` and, if it is imported, numpy, differently for each worker.
+
+    A script sets the same seed at all workers. If it then draws its minibatches itself, all would compute the same
+    gradients. Each new seed follows from ``numbers`` and from the generator's next value, and so still from the
+    script's own seed.
+    """
+    torch.manual_seed(derive(int(torch.randint(1 << 62, ())), *numbers))
+    random.seed(derive(random.getrandbits(62), *numbers))
+    numpy = sys.modules.get("numpy")
+    if numpy is not None:
+        numpy.random.seed(derive(int(numpy.random.randint(1 << 31)), *numbers) % (1 << 32))
+
+
+EMULATED = (
+    "its {} has no bfloat16, which torch emulates at a fraction of the card's speed: use float16 on this machine, as with "
+    "fp16=True and bf16=False in a Trainer, or with autocast and a GradScaler. The other machines may keep bfloat16"
+)
+
+
+def emulating_card(device: torch.device) -> str:
+    """Return the name of the GPU ``device`` if torch only emulates bfloat16 on it, and otherwise an empty text."""
+    is_old = device.type == "cuda" and not torch.version.hip and torch.cuda.get_device_capability(device)[0] < 8
+    return torch.cuda.get_device_name(device) if is_old else ""
+
+
+def watch_emulation(model: nn.Module, warn: Callable[[str], None]) -> None:
+    """Call ``warn`` at the first forward pass if the ``model`` computes in bfloat16 on a GPU that only emulates it.
+
+    ``torch.cuda.is_bf16_supported()`` is true for such a GPU too, so libraries choose bfloat16, and it merely looks
+    slow.
+    """
+    for layer in model.modules():
+        for weight in layer.parameters(recurse=False):
+            if card := emulating_card(weight.device):
+                _FirstCall(layer, weight, lambda: warn(EMULATED.format(card)))
+                return
+
+
+class _FirstCall:
+    """A forward hook that removes itself. When the model is copied or pickled, the copy gets one that does nothing."""
+
+    def __init__(self, layer: nn.Module, weight: nn.Parameter, warn: Callable[[], None]) -> None:
+        self._kind, self._dtype, self._warn = weight.device.type, weight.dtype, warn
+        self._handle = layer.register_forward_pre_hook(self)
+
+    def __call__(self, layer: nn.Module, args: tuple[Any, ...]) -> None:
+        if torch.compiler.is_compiling():
+            return
+        self._handle.remove()
+        is_cast = torch.is_autocast_enabled(self._kind)
+        if (torch.get_autocast_dtype(self._kind) if is_cast else self._dtype) is torch.bfloat16:
+            self._warn()
+
+    def __reduce__(self) -> Any:
+        return getattr, (contextlib.nullcontext(), "__exit__")  # a builtin that takes any arguments and returns None
+
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup  # missing in a torch built without torch.distributed

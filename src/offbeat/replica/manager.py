@@ -28,31 +28,76 @@ from ..model.layout import unwrapped_name
 from ..runtime.protocol.accounts.requests import StopRun
 from ..runtime.worker.describe import adapts_pretrained
 from ..shared_steps.script.steps import SharedSteps
-from .average import RunDecay
 from .checkpoints import CheckpointManager
+from .data.learning_rates import RunLRs
 from .data.passes import Passes
-from .data.rates import RunRates
 from .data.schedulers import Schedulers
 from .data.settings import RunSettings
-from .departure import Departure
+from .departure import Departure, Result
 from .evaluations import EvaluationWatch
 from .guesses.bystanders import MetricWatch, refuse_plain_fabric
 from .guesses.skips import Skips
 from .intervals import Intervals
 from .joining import ScriptSetup, register
-from .kept import KeptObjects
 from .model_sync import ModelSync
-from .models import callable_modules
+from .models import EACH_IS_MAIN, callable_modules, is_prepared, require_step
 from .optim.optimizer import OptimizerBinding, needs_gradients, stepped_beside
 from .optim.scaling import GradientScaling, ScalerReader
-from .prepared import EACH_IS_MAIN, is_prepared, require_step
+from .per_worker import is_meant, with_way_out
 from .process import WorkerProcess, process_of
 from .process_group import GroupGuard
-from .result import Result
-from .script_state import ScheduleState
-from .shared_script import SharedScript
+from .script_state import KeptObjects, ScheduleState
 from .stepper import Closure, Loss, Stepper
-from .worker_files import WorkerFiles
+from .worker_files import RunDecay, WorkerFiles
+
+
+class SharedScript:
+    """Gives shared steps access to a replica's parts. It implements `Script`, which documents its members."""
+
+    def __init__(self, model: nn.Module, passes: Passes, checkpoints: CheckpointManager) -> None:
+        sync = passes.model
+        self._passes = passes
+        self.model = model
+        self.weights = sync.flat
+        self.optimizers = sync.binding.all_given
+        self.notes = passes.notes
+        self.warn = passes.host.warn_host
+        self.refuse = passes.host.refuse
+        self.request = passes.host.request
+        self.driving = passes.guard.driving
+        self.begin_step = checkpoints.begin_step
+        self.keep_counters = checkpoints.keep_counters
+        self.go_back = checkpoints.go_back
+        self.settle = sync.settle
+        self.note_edit = sync.last_values.note_edit
+        self.exchanging = sync.exchanging
+        self.change_engine = sync.change_engine
+        self.follow = sync.follow
+        self.end_job = sync.end_job
+
+    @property
+    def position(self) -> int:
+        return self._passes.cursor.position
+
+    @property
+    def is_at_end(self) -> bool:
+        return self._passes.is_at_end
+
+    @property
+    def evaluations(self) -> int:
+        return self._passes.model.showings
+
+    @property
+    def lapse(self) -> str:
+        return self._passes.lapse
+
+    @property
+    def expects_edit(self) -> bool:
+        return self._passes.model.last_values.expects_edit
+
+    def report_wrong_value(self, text: str) -> None:
+        if not is_meant("metric"):
+            self._passes.host.tell(with_way_out("metric", text), is_lacking=True)
 
 
 class Facade(Protocol):
@@ -147,12 +192,12 @@ class ReplicaManager:
     @property
     def leads(self) -> bool:
         """Whether this is the main worker of a run with shared steps, and it has not left."""
-        return self.worker.owns_run and not self.worker.left
+        return self.worker.status.owns_run and not self.worker.left
 
     @property
     def takes_all_steps(self) -> bool:
         """Whether no other worker takes optimizer steps, as in a run with shared steps or with one worker."""
-        return not self.worker.terms.has_several or self.worker.owns_run
+        return not self.worker.terms.has_several or self.worker.status.owns_run
 
     # a step
 
@@ -164,7 +209,7 @@ class ReplicaManager:
         require_step(self.binding.all_given)
         self.checkpoints.before_step()
         is_void = self.sync.recover()
-        if self.passes.fillers.replaces_step() or not self.sharing.takes_step(grad_scaler, closure is not None):
+        if self.passes.fillers.try_replace_step() or not self.sharing.takes_step(grad_scaler, closure is not None):
             self._read_scaler(grad_scaler)  # the scaler expects its checks
             loss = self.stepper.leave_out(closure)
             self._end_step()
@@ -213,7 +258,7 @@ class ReplicaManager:
     def _prepare_step(self) -> None:
         """Agree with the run on the settings of this step, and check what the script has done since the last one."""
         binding, method = self.binding, self.worker.terms.method
-        with self.worker.waiting():  # nothing in here waits for the device, whose work belongs to the gradient
+        with self.worker.reporter.waiting():  # nothing in here waits for the device, whose work belongs to the gradient
             if self.guard.unfinished is None and not self.worker.left:  # the script has no passes
                 self._settings.before_minibatch(0)
             self.run_lrs.before_step()
@@ -243,7 +288,7 @@ class ReplicaManager:
         passes = self.passes
         with self.guard.driving():
             ended = passes.take_ended()
-            with self.worker.waiting():
+            with self.worker.reporter.waiting():
                 if ended and not passes.running:  # the pass ended before this step: its data were read ahead
                     self.sync.show_global_model(has_trained=True)
                 self.checkpoints.after_step()
@@ -266,7 +311,9 @@ class ReplicaManager:
             used = self.worker.node.count(float(number))
         if not used:
             name = self.worker.terms.method.name
-            self.passes.warn_once("tokens", f"replica.count() has no effect: {name} does not weight workers by tokens")
+            self.passes.host.warn_once(
+                "tokens", f"replica.count() has no effect: {name} does not weight workers by tokens"
+            )
 
     def share_steps(self, scaler: Any) -> None:
         """Offer the micro-batches of each step to the other workers, for `Replica.share_steps`."""
@@ -336,7 +383,7 @@ class ReplicaManager:
                 advance(epoch)
             kept.begin_epoch()
 
-        return self.passes.epochs(range(*bounds), begin)
+        return self.passes.numbering.epochs(range(*bounds), begin)
 
     def take_due_steps(self, interval: int) -> list[int]:
         """Return the multiples of ``interval`` that the run has reached since the last call, for `Replica.every`."""
@@ -346,7 +393,7 @@ class ReplicaManager:
 
     def stop_run(self) -> None:
         """End the run for all workers."""
-        self.passes.request(StopRun())
+        self.passes.host.request(StopRun())
         self.guard.epochs_left = 0
 
     # the global model
@@ -384,8 +431,8 @@ class ReplicaManager:
         """Return the ``state_dict`` of the global model, for `Replica.model_state`."""
         if not self.flat.whole:
             raise ValueError("model_state() does not support a sharded model: load model.pt after the run instead")
-        if self._lacks_steps_of_peers and not self.worker.free:
-            self.passes.warn_once(
+        if self._lacks_steps_of_peers and not self.worker.request.free:
+            self.passes.host.warn_once(
                 "model_state",
                 "model_state() lacks the steps that other workers have taken since the last average: for the final "
                 "model, call replica.finish() first",
@@ -457,10 +504,10 @@ class ReplicaManager:
                     result.fetch(partial(self.guard.leave, True))
             finally:
                 self.sync.buffers.close()
-            with self.passes.asking_at_end(None if result.ending is None else result.ask):
+            with self.passes.host.asking_at_end(None if result.ending is None else result.ask):
                 yield result
             result.share_last_writes()
-            self.worker.note_result()
+            self.worker.observer.note_result()
 
     def leave(self, done: bool) -> None:
         """Leave the run, for `Replica.leave`. A peer that is ``done`` must wait anyway, so it gets the final model."""
@@ -483,14 +530,14 @@ def _follow_passes(setup: ScriptSetup, sync: ModelSync, max_steps: int | None) -
 
 def _follow_schedule(
     passes: Passes, binding: OptimizerBinding, replica: weakref.ref[Facade]
-) -> tuple[RunRates, Schedulers, RunSettings]:
+) -> tuple[RunLRs, Schedulers, RunSettings]:
     """Create the objects that keep learning rates, schedulers and other optimizer settings equal at all workers."""
     optimizer = binding.given
 
     def param_groups() -> list[dict[str, Any]]:
         return getattr(replica() if optimizer is None else optimizer, "param_groups", [])
 
-    run_lrs = RunRates(param_groups, passes)
+    run_lrs = RunLRs(param_groups, passes)
     schedulers = Schedulers(passes, run_lrs, adopts=not binding.optional)
     return run_lrs, schedulers, RunSettings(binding.given, passes, run_lrs, schedulers)
 
@@ -528,5 +575,5 @@ def _watch_libraries(setup: ScriptSetup, passes: Passes) -> tuple[WorkerProcess,
         refuse_plain_fabric(process)
     knows_others = setup.binding.optional or rendezvous.is_rank  # an integration passes an optional optimizer
     if is_prepared(setup.model) and not knows_others:
-        passes.refuse_partial("process", EACH_IS_MAIN)
+        passes.host.refuse_partial("process", EACH_IS_MAIN)
     return process, group_guard, metrics

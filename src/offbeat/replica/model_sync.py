@@ -26,8 +26,7 @@ from ..core.periodic import PeriodicMethod
 from ..kernels import background, pages
 from ..kernels.devices import await_all_streams
 from ..kernels.vector import is_large, vectors
-from ..model.block_parameters import BlockParameters
-from ..model.parameters import Parameters
+from ..model.parameters import BlockParameters, Parameters
 from ..runtime.protocol.accounts.jobs import HelperJob
 from ..runtime.protocol.accounts.requests import AskEpoch
 from ..runtime.worker.driver import Driver
@@ -36,9 +35,8 @@ from ..tensors.values import Values
 from .buffers import BufferPolicy
 from .edits import cannot_follow
 from .exit import ExitGuard
-from .last_values import LastValues
 from .optim.optimizer import OptimizerBinding
-from .weights_state import Contents, WeightsState
+from .weights_state import Contents, LastValues, WeightsState
 
 
 class ModelWriter:
@@ -106,7 +104,7 @@ class ModelWriter:
         That takes time. So it is done only after the first step, while the script keeps making edits, and if this may
         be the worker's last step, whose edits would reach the run's result.
         """
-        is_last = self.worker.is_clocked and self.worker.terms.has_several and self.worker.may_be_last
+        is_last = self.worker.is_clocked and self.worker.terms.has_several and self.worker.book.may_be_last
         return self.guard.steps == 1 or self.last_values.expects_edit or is_last
 
     @property
@@ -115,7 +113,7 @@ class ModelWriter:
 
         It does if the script edits its weights after each step, as by clipping them, and this step may be the last.
         """
-        return self.last_values.is_constrained and self.worker.may_be_last
+        return self.last_values.is_constrained and self.worker.book.may_be_last
 
     def _has_only_stepped(self, flat: BlockParameters) -> bool:
         """Whether the script's optimizer has just taken a step of a timed round, and no exchange has followed.
@@ -146,14 +144,14 @@ class ModelWriter:
         method, rule = self.worker.terms.method, self.binding.rule
         if only_sends_gradients(method):
             return True
-        if not self.worker.adds_to_model:
+        if not self.worker.status.adds_to_model:
             return False  # the next weight delta is added to the exact model, whatever the script does to its own
         if not self.has_stepped or isinstance(method, PushGossipMethod | PairGossipMethod):
             return False  # the script may still load other weights; other peers change the state at any time
         if rule is None:
             return flat.is_exact
         # a round begins at the last average, which a newcomer gets after the optimizer has stepped
-        return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.free)
+        return rule.in_place and not (rule.direct and isinstance(method, PeriodicMethod) and self.worker.request.free)
 
     def update_master_weights(self) -> None:
         """Copy the model's weights to the optimizers that keep master weights of their own."""
@@ -171,7 +169,7 @@ class ModelWriter:
         for masters in self.binding.masters if self.binding.direct is not None or self.has_stepped else ():
             masters.after_step()
         if isinstance(self.flat, BlockParameters) and self.binding.direct is not None:
-            if not (leaves_gradients and (self.worker.owns_run or not self.worker.terms.has_several)):
+            if not (leaves_gradients and (self.worker.status.owns_run or not self.worker.terms.has_several)):
                 self.flat.spend_gradients()  # an exchange of whole steps needs their memory
             self._stepped_at = self.worker.exchanges
         if not self.has_stepped:
@@ -319,7 +317,7 @@ class ModelSync:
         return (
             self.holds_global_model
             and not self.writer.has_stepped
-            and bool(self.worker.others.steps or self.worker.terms.step)
+            and bool(self.worker.status.others.steps or self.worker.terms.step)
         )
 
     def before_step(self) -> None:
@@ -451,7 +449,7 @@ class ModelSync:
     def _show_master(self, ends_pass: bool) -> bool:
         """Fetch and write the global model. Returns whether it differs from the worker's own parameters."""
         if ends_pass:
-            self.worker.end_pass()
+            self.worker.observer.end_pass()
         own, x = self.worker.x, self.fetch_global_model()
         moved = self.ranks.any(not torch.equal(x, own))
         del own  # else it would be copied out of the model
@@ -497,7 +495,7 @@ class ModelSync:
 
         If the script is ``done``, this also collects the weights that it has set since its last step, as `values`.
         """
-        if not self.worker.adds_to_model:  # the result is the main worker's, with its buffers
+        if not self.worker.status.adds_to_model:  # the result is the main worker's, with its buffers
             if self.buffers.frozen is not None:
                 self.buffers.frozen.disown()
             return True

@@ -162,7 +162,7 @@ class WorkerProcess:
     def refuse(self, kind: Kind, text: str) -> None:
         """Refuse the run if it has several workers. Before joining, only a worker other than 0 knows that it has."""
         if (passes := self._passes()) is not None:
-            passes.refuse_partial(kind, text)
+            passes.host.refuse_partial(kind, text)
         elif self.worker and not is_meant(kind):
             raise RunRefused(f"worker {self.worker}: {with_way_out(kind, text)}")
 

@@ -75,10 +75,10 @@ class GroupGuard:
         self._patience = patience
         self._calls = Counter[str]()  # by group
         if passes.alone:
-            passes.warn_once("process group", APART)
+            passes.host.warn_once("process group", APART)
             return
         if not passes.worker.terms.worker:
-            passes.warn_host("process group", TIED)
+            passes.host.warn_host("process group", TIED)
         listen_to_collectives(self)
         _watch_wrappers()
 

@@ -21,16 +21,15 @@ from ..core.method import Method
 from ..runtime.rendezvous import Rendezvous
 from .buffers import RULES, Policy
 from .data.data_state import data_state, load_data_state
-from .data.drawn import require_same
 from .data.passes import Passes
 from .data.reduction import Reduction, reduce
-from .data.shard import Shard
+from .data.shard import Shard, require_same
+from .departure import Result
 from .evaluations import EvaluationWatch
 from .joining import join_run, prepare_script
 from .manager import ReplicaManager
 from .models import Model
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer
-from .result import Result
 from .stepper import Closure, Loss
 
 if TYPE_CHECKING:

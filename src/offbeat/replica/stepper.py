@@ -16,10 +16,10 @@ from torch import Tensor
 
 from ..auto.watchdog import Objective
 from ..kernels.devices import Reading
-from ..model.block_parameters import BlockParameters
+from ..model.parameters import BlockParameters
 from ..model.vitals import VitalsGauge
-from ..runtime.worker.driver import Remarks
 from ..runtime.worker.lease_book import Stage
+from ..runtime.worker.reports import Remarks
 from .adjustment import Adjustment
 from .data.passes import Passes
 from .model_sync import ModelSync
@@ -147,9 +147,9 @@ class Stepper:
         self.passes.skips.before_step(is_own=True)
         self.sync.writer.steps_itself = True
         worker, count = self.worker, len(self.binding.optimizers)
-        adds_updates = worker.terms.is_automatic and worker.terms.has_several and not worker.owns_run
+        adds_updates = worker.terms.is_automatic and worker.terms.has_several and not worker.status.owns_run
         if count > 1 and adds_updates and self.passes.is_main and not worker.terms.step:  # a stored run goes on
-            self.passes.refuse(RIVALS.format(count))
+            self.passes.host.refuse(RIVALS.format(count))
         for adjustment in self._adjustments:
             adjustment.order_hooks()
         remarks = self._remarks(False, None, own_steps=True)
@@ -195,14 +195,14 @@ class Stepper:
         objective: Objective = "fixed" if self.passes.has_fixed_data else "moving"
         if gauge is None or (own_steps and len(self.binding.optimizers) > 1):  # they may be rivals, as in a GAN
             objective = "unknown"
-        if gauge is not None and gauge.is_due():
+        if gauge is not None and gauge.count_step():
             vitals = gauge.weights(), gauge.gradient(scale or 1.0) if with_gradient else math.nan
-        return Remarks(numbers.rate, numbers.scheduled, numbers.settings, objective, vitals, self._shared)
+        return Remarks(numbers.lr, numbers.scheduled, numbers.settings, objective, vitals, self._shared)
 
     def _with_present_numbers(self, remarks: Remarks) -> Remarks:
         """Return ``remarks`` with the optimizer's present settings, since a closure may have set the learning rate."""
         numbers = self.binding.numbers
-        return remarks._replace(rate=numbers.rate, scheduled=numbers.scheduled, settings=numbers.settings)
+        return remarks._replace(lr=numbers.lr, scheduled=numbers.scheduled, settings=numbers.settings)
 
     def _give_gradient(
         self, loss: Loss | None, closure: Closure | None, scaling: GradientScaling, remarks: Remarks
@@ -272,7 +272,9 @@ class Stepper:
 
         def require_finite(loss: Loss | None = None) -> None:
             is_on_device = isinstance(self.flat, BlockParameters) and self.flat.home.device.type != "cpu"
-            with contextlib.nullcontext() if is_on_device else self.worker.waiting():  # a device still computes
+            with (
+                contextlib.nullcontext() if is_on_device else self.worker.reporter.waiting()
+            ):  # a device still computes
                 is_finite = self.flat.has_finite_gradients()
             if self.passes.ranks.any(not is_finite):
                 raise _NotFinite(loss)
@@ -312,12 +314,12 @@ class Stepper:
         """
         sync = self.sync
         with sync.exchanging():
-            with self.worker.waiting():
+            with self.worker.reporter.waiting():
                 sync.buffers.note_step()
                 sync.writer.begin_step(self.leaves_gradients and gradient is None)
             self.worker.step(IN_MODEL if gradient is None else gradient(), loss, remarks)
             self.passes.note_step()
-            with self.worker.waiting():  # a script alone would not load parameters
+            with self.worker.reporter.waiting():  # a script alone would not load parameters
                 sync.writer.load(keep_gradients=self.leaves_gradients and gradient is None)
 
 

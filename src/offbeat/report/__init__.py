@@ -4,9 +4,8 @@
 `markup` writes the files. Other modules import this package only when they need it, because matplotlib is optional.
 """
 
-from .drawing import label_ends
+from .drawing import COLOURS, DASHES, FAINT, INK, LINE, PAPER, Look, canvas, label_ends, png, styles
 from .pages import Single, load, page
-from .theme import COLOURS, DASHES, FAINT, INK, LINE, PAPER, Look, canvas, png, styles
 
 __all__ = [
     "COLOURS",

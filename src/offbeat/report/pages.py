@@ -20,9 +20,8 @@ from ..trace import Trace, file_in
 from ..watch.status import RunStatus
 from . import comparison_pictures, run_pictures
 from .drawing import Array, finite_values, workers_text
-from .markup import Drawings, write_page, write_pictures
-from .shares import is_about_sharing, shares_of, shares_over_time
-from .sheets import write_sheets
+from .markup import Drawings, write_page, write_pictures, write_sheets
+from .run_pictures import is_about_sharing, shares_of, shares_over_time
 
 INCIDENTS = {
     "crashed": ("crash", "crashes"),

@@ -1,6 +1,7 @@
 """Plots a single run: its loss, when each worker waited, staleness, the method's metrics, and who did the work."""
 
 import math
+import re
 from collections.abc import Sequence
 
 import numpy as np
@@ -9,16 +10,20 @@ from matplotlib.axes import Axes
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
-from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter, PercentFormatter
 
 from .._base.throughput import Names, Throughput, percent
 from ..experiment.excerpt import Excerpt
 from ..experiment.summaries import learns
 from ..trace import Event, Trace
-from ..watch.timeline import Timeline
+from ..watch.view import Timeline
 from .drawing import (
+    COLOURS,
+    FAINT,
+    INK,
     Array,
     bin_edges,
+    canvas,
     clipped,
     clock_name,
     column_values,
@@ -29,7 +34,6 @@ from .drawing import (
     spread_ticks,
     step_seconds,
 )
-from .theme import COLOURS, FAINT, INK, canvas
 
 WIDTH = 10.5
 """Inches of a picture that is as wide as the page."""
@@ -218,4 +222,64 @@ def method_figures(trace: Trace, names: Sequence[str]) -> Figure:
             axes.set_ylim(0, 1.1 * y.max(initial=0) or 1)
         axes.set_title(escaped(titles.get(name, name)))
         axes.grid(axis="y")
+    return figure
+
+
+SHARE = re.compile(r"share_(\d+)")
+OTHER_FIGURES = (
+    "batch",
+    "micro_batches",
+    "spared",
+    "early",
+    "early_gap",
+    "audits",
+    "differences",
+    "latency",
+    "byte_seconds",
+)
+POINTS = 100
+
+
+def is_about_sharing(figure: str) -> bool:
+    """Whether a ``figure`` of an event is one of `Dealer.figures`."""
+    return figure in OTHER_FIGURES or SHARE.fullmatch(figure) is not None
+
+
+def shares_of(trace: Trace) -> dict[int, Array]:
+    """Return each worker's share of each step [events]. The result is empty if no worker has helped another.
+
+    A helper takes no step, so it has no events of its own. Its shares are columns of the main worker's events.
+    """
+    columns = filter(None, map(SHARE.fullmatch, trace.columns))
+    helped = {int(column[1]): np.nan_to_num(column_values(trace, column[0])) for column in columns}
+    if not helped:
+        return {}
+    takers = column_values(trace, "worker")
+    own = 1 - sum(helped.values())
+    workers = sorted({*helped, *map(int, takers)})
+    return {worker: own * (takers == worker) + helped.get(worker, 0.0) for worker in workers}
+
+
+def shares_over_time(trace: Trace, shares: dict[int, Array], names: Names) -> Figure:
+    """The ``shares``, stacked, and the part that was computed a step ahead. Each point is the mean of some steps in a row."""
+    seconds = column_values(trace, "seconds")
+    groups = np.array_split(np.argsort(seconds), min(POINTS, len(seconds)))
+    ends = [0.0, *(seconds[group[-1]] for group in groups)]
+
+    def means(values: Array) -> list[float]:
+        return [values[group].mean() for group in (groups[0], *groups)]
+
+    labels = [escaped(names[worker]) for worker in shares]
+    figure = canvas(WIDTH, 2.6)
+    axes = figure.add_subplot()
+    axes.stackplot(ends, list(map(means, shares.values())), labels=labels, colors=COLOURS, step="pre")
+    if "early" in trace.columns:
+        lower = 1 - np.array(means(np.nan_to_num(column_values(trace, "early"))))
+        labels.append("one step ahead")
+        axes.fill_between(ends, lower, 1, step="pre", label=labels[-1], hatch="///", fc="none", ec=INK, lw=0)
+    axes.set(xlabel=clock_name(trace.header), ylabel="share of the work", ylim=(0, 1))
+    axes.yaxis.set_major_formatter(PercentFormatter(1.0, symbol=" %"))
+    if has_legend := len(shares) <= len(COLOURS):
+        axes.legend(loc="lower left", bbox_to_anchor=(0, 1), ncols=5, frameon=False)
+    align(figure, axes, trace, 0.15 + 0.25 * math.ceil(len(labels) / 5) * has_legend)
     return figure

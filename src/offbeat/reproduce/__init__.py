@@ -7,13 +7,11 @@ computes verdicts. Two `CurveStudy` classes show learning curves for all five: o
 
 from .auto import AutoStudy
 from .cifar import CifarStudy, DanaOnCifar, JinOnCifar
-from .contention import Contention
 from .dana import Dana
 from .gap_aware import GapAwareStudy
-from .gem import Gem
-from .gem_figures import GemFigures
+from .gem import Gem, GemFigures
 from .illustration import Illustration
-from .jin import JinStudy
+from .jin import Contention, JinStudy
 from .results import Results
 from .slowmo import SlowMoStudy
 from .sparse import Sparse

@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ..core.descent import SGD
+from ..core.lr import with_lr
 from ..core.method import Method
 from ..core.problem import Problem
-from ..core.rates import with_rate
 from ..core.schedule import Schedule
 from ..errors import Failure
 from ..experiment import Cell, Grid, Key
@@ -177,7 +177,7 @@ class Arm:
         steps = self.method.horizon(self.gradients, self.workers)
         rise = max(1, round(self.warmup * steps))
         milestones = tuple(int(share * steps) for share in self.decays)
-        return with_rate(self.method, _StepDecay(self.lr, rise, 1 / self.workers, milestones))
+        return with_lr(self.method, _StepDecay(self.lr, rise, 1 / self.workers, milestones))
 
     def searches(self) -> dict[str, Arm]:
         """An arm for each variant, by its name. Without variants it is this arm, with an empty name."""
@@ -298,3 +298,6 @@ def trials_of(arms: Iterable[Arm], results: Outcomes) -> list[dict[str, Any]]:
         if arm.is_tuned or arm.variants
         for trial in arm.trials(results)
     ]
+
+
+ONE = "one worker"

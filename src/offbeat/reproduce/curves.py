@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from ..experiment import Cell, Grid
 from .arms import Arm, Outcomes, trials_of
-from .papers import PAPERS
-from .study import Finding, Study, finding
+from .study import PAPERS, Finding, Study, finding
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -95,7 +94,7 @@ class CurveStudy(Study):
         }
 
     def draw(self, results: Outcomes) -> Figure:
-        from .curve_plot import draw_curves
+        from .plots import draw_curves
 
         return draw_curves(self.curves(results), self.caption)
 

@@ -13,9 +13,9 @@ from ..methods import GEM, NAGASGD, AllReduce, DanaZero, Downpour, GapAware, Loc
 from ..simulator.cluster import Cluster
 from ..simulator.network import Network
 from . import jin
-from .arms import NESTEROV, Arm, Outcomes
+from .arms import NESTEROV, ONE, Arm, Outcomes
 from .curves import CurveStudy, Panel, found
-from .paper_study import ONE, seconds_to
+from .paper_study import seconds_to
 from .study import Scale, finding
 from .tasks import ShiftedDigits
 

@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from ..experiment import Cell, Grid
 from ..tasks import TimeOnly
-from .arms import Arm, Outcomes, lasting_seconds, trials_of
+from .arms import ONE, Arm, Outcomes, lasting_seconds, trials_of
 from .study import Finding, Study, finding
 from .verdicts import HOLDS, SEEDS, Claim, Criterion
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-ONE = "one worker"
 TUNED, EQUAL = ", tuned", ", equal rate"
 """Endings of labels, for a method that has one arm with a search and one without."""
 TRIVIAL = "trivial predictor"
@@ -146,7 +145,7 @@ class PaperStudy(Study):
         return lines
 
     def draw(self, results: Outcomes) -> Figure:
-        from .seed_plot import draw_seeds
+        from .plots import draw_seeds
 
         return draw_seeds(
             [

@@ -15,7 +15,7 @@ from ..core.problem import Problem
 from ..core.schedule import Cosine, Warmup
 from ..experiment import Cell, Grid, Key
 from ..methods import AsyncLocalSGD, DiLoCo, HeLoCo, LookAhead, SparseBins, SparseLoCo
-from ..simulator.faults import Crashes, Straggler
+from ..simulator.cluster import Crashes, Straggler
 from ..tasks import TinyShakespeare, WikiText103
 from .study import Finding, Scale, Study, as_they_are, each, finding, over_seeds, ratio
 

@@ -3,16 +3,19 @@
 from __future__ import annotations  # `inspect.signature` would fail on names that only type checkers import
 
 import math
+import time
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean, stdev
+from statistics import fmean, median, stdev
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Self
 
 from ..core.method import Method
 from ..core.problem import Problem
 from ..experiment import Cell, Grid, Key
 from ..experiment.summaries import show
+from ..simulator.gradients import torch_threads
 from ..trace import Evaluation
 from .verdicts import Claim
 
@@ -267,3 +270,52 @@ def by_workers(axes: Any, rows: Sequence[Finding], worst: float, **settings: Any
     axes.set_xticks(counts, map(str, counts))
     axes.minorticks_off()
     label_ends(axes, ends, looks)
+
+
+class Paper(NamedTuple):
+    """One of the five papers that offbeat implements, with its methods."""
+
+    title: str
+    methods: tuple[str, ...]
+    """Those that it proposes or compares, by their names on the command line."""
+
+
+PAPERS = {
+    "dana": Paper("DANA", ("dana-zero", "dana-slim", "dana-dc")),
+    "gap-aware": Paper("Gap-Aware", ("gap-aware", "gap-aware-adam", "dana-ga")),
+    "gem": Paper("GEM", ("gem",)),
+    "slowmo": Paper("SlowMo", ("slowmo", "slowmo-no-average")),
+    "jin": Paper("Jin et al.", ("pull-gossip", "push-gossip", "easgd", "eamsgd", "all-reduce")),
+}
+"""By the name of its study and of its page in the manual."""
+
+
+PROBES, PROBE_SECONDS = 15, 3.0
+"""A task is timed for this many gradients, or until this time is over."""
+
+
+def expected_seconds(runs: Iterable[tuple[Problem, int]]) -> float:
+    """The time that one process needs for the gradients of ``runs``, each a task and their number."""
+    gradients = Counter[Problem]()
+    for task, count in runs:
+        gradients[task] += count
+    with torch_threads(1):  # as in a run
+        return sum(count * _gradient_seconds(task) for task, count in gradients.items())
+
+
+def _gradient_seconds(task: Problem) -> float:
+    x, times = task.x0(), list[float]()
+    task.grad(x, 0, 0)  # the first one allocates, and chooses kernels
+    while len(times) < PROBES and sum(times) < PROBE_SECONDS:
+        began = time.perf_counter()
+        float(task.grad(x, 0, len(times))[1])  # waits for a GPU
+        times.append(time.perf_counter() - began)
+    return median(times)
+
+
+def in_words(seconds: float) -> str:
+    """A rough duration, such as "5 hours"."""
+    for unit, duration in ("days", 86_400), ("hours", 3600), ("minutes", 60):
+        if seconds >= 1.5 * duration:
+            return f"{seconds / duration:,.0f} {unit}"
+    return "1 minute"

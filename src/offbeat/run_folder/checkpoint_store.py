@@ -9,13 +9,11 @@ from typing import Any, BinaryIO
 import torch
 from torch import Tensor
 
-from ..runtime.protocol.accounts.note_table import TABLE
-from ..runtime.protocol.accounts.notes import Lifetime
+from ..runtime.protocol.accounts.notes import TABLE, Lifetime
 from ..runtime.protocol.hosting.save_schedule import download_interval
 from ..storage.checkpoint import OF_RUN, Checkpoint, names_in, path_of
 from ..storage.container import Damaged
-from ..storage.lineage import CheckpointLine
-from ..storage.restore_point import Setback, saved_state, setback
+from ..storage.lineage import CheckpointLineage, Setback, saved_state, setback
 
 OF_HOST = "incarnation", "joins", "finished", "kept", "choices"
 """The entries of a snapshot that are about processes, files and flags, and so do not go back."""
@@ -37,7 +35,7 @@ class CheckpointStore:
         for name in names_in(self.folder, lineage):
             try:
                 checkpoint = Checkpoint(path_of(self.folder, name))
-                if line_of(checkpoint.outline).number != lineage:
+                if lineage_of(checkpoint.outline).number != lineage:
                     raise Damaged(f"{checkpoint.path} is of another run")
                 return checkpoint
             except Damaged as damaged:
@@ -48,7 +46,7 @@ class CheckpointStore:
 
     def for_run(self, present: dict[str, Any]) -> Checkpoint | None:
         """Return the checkpoint from which a run continues, if any, given its snapshot's ``present`` content."""
-        lineage = line_of(present).number
+        lineage = lineage_of(present).number
         return self.newest(lineage) if lineage else None
 
     def latest(self, lineage: int) -> tuple[str, int]:
@@ -79,9 +77,9 @@ def is_copy(content: dict[str, Any]) -> bool:
     return content.get("trace") == 0
 
 
-def line_of(content: dict[str, Any]) -> CheckpointLine:
+def lineage_of(content: dict[str, Any]) -> CheckpointLineage:
     """Return the lineage of checkpoints that a snapshot's ``content`` names."""
-    return CheckpointLine(*content["leases"]["line"])
+    return CheckpointLineage(*content["leases"]["line"])
 
 
 def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dict[str, Any]:
@@ -97,7 +95,7 @@ def gone_back(present: dict[str, Any], checkpoint: Checkpoint, x: Tensor) -> dic
     staying = {note.key for note in TABLE if note.lifetime is not Lifetime.RUN}
     notes = {key: text for key, text in content["leases"]["notes"].items() if key not in staying}
     notes |= {key: text for key, text in present["leases"]["notes"].items() if key in staying}
-    content["leases"] = content["leases"] | {"notes": notes, "line": (line_of(present).number, checkpoint.name)}
+    content["leases"] = content["leases"] | {"notes": notes, "line": (lineage_of(present).number, checkpoint.name)}
 
     earlier = (each for each in present["changed"] if each[0][0] in content["changed"])  # the outline has their names
     later = checkpoint.state("changed") if checkpoint.has("changed") else ()

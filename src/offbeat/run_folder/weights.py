@@ -9,8 +9,7 @@ import torch
 from torch import Tensor
 
 from ..model.layout import Layout
-from ..tensors.conversions import Conversion
-from ..tensors.description import ModelDescription
+from ..tensors.description import Conversion, ModelDescription
 
 UNDESCRIBED = ModelDescription()
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from itertools import product
 from typing import NamedTuple
 
-from .._base.token import is_loopback
+from .._base.security import is_loopback
 
 PORT, PORTS = 29_400, 3_000
 """The ports for jobs whose launcher sets none: `PORTS` ports from `PORT` on. The ID of a job decides which one it

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 
-from .._base.cpus import cpus, kernel_text
+from .._base.machine import cpus, kernel_text
 from ..trace import Load
 
 EVERY = 1.0

@@ -21,8 +21,8 @@ from typing import cast
 from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.log import WORKER
+from .._base.security import is_loopback, key, require_secret, unpadded, users_token
 from .._base.switches import Wish, checked_wish
-from .._base.token import is_loopback, key, require_secret, unpadded, users_token
 from ..errors import LinkLost
 from .jobs import Job, find_job
 from .net.system import SYSTEM, System

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from ..auto.outlook import NO_GAIN
 from ..core.tiles import Bits
 from .auditor import AuditFindings
-from .codings import Coding
+from .pieces import Coding
 from .plan import MAIN, WorkerSpeed, seconds_ahead, seconds_in_lockstep
 from .times import total_computing
 

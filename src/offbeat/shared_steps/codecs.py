@@ -241,7 +241,7 @@ def _rounded(groups: Tensor, most: int) -> tuple[Tensor, Tensor]:
 
 
 def _ternary(groups: Tensor) -> tuple[Tensor, Tensor]:
-    """As `_rounded` with three levels, by the rule of `methods.ternary`."""
+    """As `_rounded` with three levels, by the rule of `Ternary`."""
     sizes = groups.abs()
     mean = sizes.sum(1, keepdim=True) / sizes.sign().sum(1, keepdim=True).clamp_(min=1)
     kept = sizes.sub(mean, alpha=0.75).sign_().clamp_(min=0)

@@ -29,6 +29,7 @@ dealing while it makes the steps slower.
 
 import math
 import threading
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Concatenate, NamedTuple
@@ -37,16 +38,68 @@ from .._base.switches import Wish
 from ..core.tiles import Bits
 from ..runtime.protocol.accounts.jobs import AuditResult, JobExtent, Timing
 from .auditor import Auditor
-from .codings import Coding
-from .helpers import Helper, HelperPool
+from .backoff import Backoff
+from .bookkeeping import Ends, Helper, HelperPool, OpenStep
 from .lag import Lag
 from .measures import Measures
-from .open_step import Ends, OpenStep
+from .pieces import Coding
 from .plan import MAIN, WorkerSpeed, seconds_ahead, split
 from .planner import REVIEWED, CloseJobs, Deal, DealAhead, JobPlanner, StepOutlook
 from .review import RunReview
-from .safeguards import Brake, GradientScreen
-from .times import INSTANT, HelperTimes
+from .times import INSTANT, KEPT, HelperTimes
+
+ABSURD = 100.0
+"""A helper's gradient is rejected if its norm per micro-batch is more than this many times the largest recent norm of
+the main worker's own."""
+LOSING, FIRST_BREAK, LONGEST_BREAK = 8, 16, 1024
+"""Dealing pauses for `FIRST_BREAK` to `LONGEST_BREAK` steps if most of the last `LOSING` were slower than alone."""
+
+
+class GradientScreen:
+    """Recognizes a bad gradient, as from a faulty GPU, by comparing its norm with those of the main worker's recent
+    gradients. Each of those norms costs a pass over the gradient, so it asks for few of them."""
+
+    def __init__(self) -> None:
+        self._norms: deque[float] = deque(maxlen=KEPT)
+
+    def judge(self, step: int, grad_norm: float, own: Callable[[], float] | None) -> tuple[bool, bool]:
+        """Check a helper's gradient in the ``step`` with this number.
+
+        Args:
+            step: The number of the present step.
+            grad_norm: The gradient's norm, divided by the number of its micro-batches.
+            own: Returns the norm of the main worker's gradient. None if that has computed nothing in this step.
+
+        Returns:
+            Whether the gradient is plausible, and whether the main worker's own is finite, as far as that was checked.
+        """
+        is_finite, is_suspect = True, not grad_norm <= ABSURD * max(self._norms, default=0.0)
+        if own is not None and (is_suspect or step % KEPT == 0):
+            is_finite = self._add(own())
+        return grad_norm <= ABSURD * max(self._norms, default=0.0), is_finite
+
+    def _add(self, grad_norm: float) -> bool:
+        if math.isfinite(grad_norm):
+            self._norms.append(grad_norm)
+        return math.isfinite(grad_norm)
+
+
+class Brake:
+    """Pauses all dealing while shared steps are slower than the main worker alone, whatever the plans say."""
+
+    def __init__(self) -> None:
+        self.pause = Backoff(FIRST_BREAK, LONGEST_BREAK)
+        self._gains: deque[float] = deque(maxlen=LOSING)
+
+    def add(self, step: int, gain: float) -> None:
+        """Add the seconds that helpers have saved in a ``step``."""
+        self._gains.append(gain)
+        if len(self._gains) == LOSING and sorted(self._gains)[LOSING // 2] < 0:
+            self.pause.pause(step)
+            self._gains.clear()
+        elif len(self._gains) == LOSING and min(self._gains) > 0:
+            self.pause.recover()
+
 
 FOLLOWS = 3
 """For this many steps after its last job, a helper still gets every weight delta."""

@@ -7,11 +7,9 @@ from functools import partial
 from ..auto.outlook import FEWER, LARGER
 from ..core.tiles import Bits
 from ..runtime.protocol.accounts.jobs import Timing
-from .capacity import Capacity
+from .bookkeeping import Capacity, OpenJob, OpenStep
 from .choice import Evidence, Prospect, SpeedLimit, limits, worst_of
-from .codings import Coding
-from .helpers import OpenJob
-from .open_step import OpenStep
+from .pieces import Coding
 from .plan import MAIN, WorkerSpeed, split, timed
 from .times import INSTANT, ComputeTimes, HelperTimes, LinkTimes, MainLink, RunningMedian, total_computing
 

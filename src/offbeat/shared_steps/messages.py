@@ -17,13 +17,12 @@ from typing import Concatenate, NamedTuple
 import torch
 from torch import Tensor
 
-from ..core.memory import is_out_of_memory
+from ..core.descent import look_ahead
 from ..core.tiles import Bits
 from ..kernels.blocks import CPU
-from ..kernels.devices import Fence
+from ..kernels.devices import Fence, is_out_of_memory
 from ..kernels.home import Home
 from ..kernels.vector import dense
-from ..methods.look_ahead import look_ahead
 from .pieces import PackedPiece, Packer, Tensors, coding_device, scatter
 
 

@@ -10,13 +10,11 @@ from typing import NamedTuple
 
 from ..runtime.protocol.accounts.jobs import Audit, JobExtent
 from .auditor import Auditor
-from .claims import portion
-from .codings import Coding
-from .helpers import Helper, HelperPool, OpenJob
+from .bookkeeping import Helper, HelperPool, OpenJob, OpenStep
 from .lag import Lag
 from .measures import EVIDENCE, Measures
-from .open_step import OpenStep
-from .plan import MAIN, Shares, WorkerSpeed, split, split_ahead
+from .pieces import Coding
+from .plan import MAIN, Shares, WorkerSpeed, portion, split, split_ahead
 from .times import total_computing
 
 REVIEWED = 4

@@ -7,12 +7,11 @@ from statistics import median_low
 
 from ..methods.added_moves.fleet import most_workers
 from .auditor import PROOFS, Auditor
+from .bookkeeping import FAULTS, Helper, OpenStep
 from .choice import Announcer
-from .codings import Coding
-from .helpers import FAULTS, Helper
 from .lag import Lag
 from .measures import Measures
-from .open_step import OpenStep
+from .pieces import Coding
 from .plan import MAIN
 
 LASTING = 6

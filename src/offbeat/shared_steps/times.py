@@ -9,7 +9,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from ..runtime.protocol.accounts.jobs import Timing, Transit
-from .codings import Coding
+from .pieces import Coding
 from .plan import BACKWARD, FORWARD, WorkerSpeed
 
 KEPT = 5

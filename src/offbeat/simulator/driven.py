@@ -11,15 +11,15 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from ..core.limits import limit_of
 from ..core.loops import Begin, Gradient, unsent_messages
 from ..core.method import Message, Method, ServerMethod
 from ..core.problem import Shapes
 from ..core.server import ParameterServer
-from .clocked_visits import ClockedVisits
+from ..core.values import limit_of
 from .cluster import Cluster, MemberEvent
 from .gradients import GradientResult
 from .run import Run
+from .server_visits import ClockedVisits
 from .simulation import Simulation
 from .workers import Computed, SimulatedWorker
 

@@ -12,8 +12,9 @@ import math
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from functools import partial
 from threading import Barrier
 from typing import Literal, NamedTuple, cast
@@ -21,8 +22,8 @@ from typing import Literal, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from ..core.limits import count_defect, limit_of
 from ..core.problem import Batched, Point, Problem, is_batched
+from ..core.values import count_defect, limit_of
 
 AUTO: Literal["auto"] = "auto"
 """The number of gradients in one call, or of threads, that is measured to be the fastest."""
@@ -239,3 +240,14 @@ def _rounded(n: int) -> int:
 def _timed[T](act: Callable[[], T]) -> tuple[T, float]:
     start = time.perf_counter()
     return act(), time.perf_counter() - start
+
+
+@contextmanager
+def torch_threads(number: int) -> Iterator[None]:
+    """Make torch use ``number`` threads inside ``with``. The last bits of a sum depend on it."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(number)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)

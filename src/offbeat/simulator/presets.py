@@ -7,11 +7,9 @@ model. The result is a plain `Cluster`, which ``dataclasses.replace`` can change
 import math
 from collections.abc import Callable
 
-from .chips import Chips
-from .cluster import Cluster
-from .faults import Crashes
+from .cluster import Cluster, Crashes
 from .network import Network
-from .speed import Gamma
+from .speed import Chips, Gamma
 
 GIGABIT = 1e9 / 8
 """Bytes per second."""

@@ -16,7 +16,6 @@ from torch import Tensor
 
 from ..auto.choice import Automatic
 from ..core.clocked import ClockedMethod, Costs
-from ..core.founding import common_part, founded
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod
 from ..core.loops import (
     Ask,
@@ -40,13 +39,14 @@ from ..core.loops import (
     returning_loop,
     take_back,
 )
+from ..core.lr import Dial, dial_of, with_lr
+from ..core.membership import common_part, founded
 from ..core.method import Message, Method, ServerMethod
 from ..core.problem import Problem, shapes_of, widened
-from ..core.rates import Dial, dial_of, with_rate
 from ..core.server import NotFinite, ParameterServer
 from ..core.tree import leaves, rebuild
 from ..methods.added_moves import AddedMoves
-from ..methods.added_moves.replayed import with_plans
+from ..methods.added_moves.method import with_plans
 from ..storage.migrations.traces import repeated_only_by
 from ..trace import Event, Incident, Operations, Trace
 from .run import Run
@@ -70,7 +70,7 @@ class _ReplayedWorker:
         ``event`` is the gradient in the trace. If it has sent bytes in the middle of a period, the worker has left
         there.
         """
-        self.node.clock(event.compute, event.waited)
+        self.node.record_times(event.compute, event.waited)
         request = self.loop.send(g)
         if isinstance(request, Collect):
             request = self.loop.send(None if event.extra.get("overdue") == 1 else self._collected())
@@ -167,8 +167,8 @@ def replay(trace: Trace, method: Method, problem: Problem, watch: Callable[[Even
             lr = _lr_of(entry)
             if lr is not None:
                 worker.dial.value = lr
-            server.set_rate(lr)
-            worker.node.count_of(problem, entry.step)
+            server.set_lr(lr)
+            worker.node.count_tokens_of(problem, entry.step)
             msg = worker.step(g, entry)
             steps[entry.worker] = entry.step + 1
             event = entry._replace(loss=float(loss), lag=lag)
@@ -218,7 +218,7 @@ def _added(trace: Trace, method: Automatic) -> Method:
 def _with_dial[M: Method](method: M) -> tuple[M, Dial]:
     """Return ``method`` with an adjustable learning rate, and the `Dial` that sets it unless it is a schedule."""
     dial = dial_of(method)
-    return (method, Dial(math.nan)) if dial is None else (with_rate(method, dial), dial)
+    return (method, Dial(math.nan)) if dial is None else (with_lr(method, dial), dial)
 
 
 def _lr_of(event: Event) -> float | None:

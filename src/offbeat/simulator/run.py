@@ -1,5 +1,6 @@
 """The results of a simulation: the `Recorder` writes its trace while it runs, and a `Run` is what it returns."""
 
+import math
 from collections import Counter
 from dataclasses import dataclass
 
@@ -7,8 +8,17 @@ import torch
 from torch import Tensor
 
 from .._base.throughput import SHARED_TRAFFIC
-from ..trace import Trace
+from ..auto.pilot import Pilot
+from ..auto.watchdog import BestModel, Objective, Vitals
+from ..core.method import Message
+from ..core.problem import Problem
+from ..errors import Diverged
+from ..model import vitals
+from ..trace import Evaluation, Event, Incident, Trace
+from .clock import Clock
+from .population import Population
 from .speedup import Speedup
+from .workers import Computed, SimulatedWorker
 
 
 @dataclass
@@ -85,3 +95,98 @@ class Run:
             }
             | self.trace.throughput().figures()
         )
+
+
+class Recorder:
+    """Writes the gradients and evaluations of a simulated run into its trace.
+
+    It also shows each gradient to the ``pilot``, if there is one, and keeps the best model so far for a rollback.
+    """
+
+    def __init__(
+        self,
+        trace: Trace,
+        clock: Clock,
+        population: Population,
+        problem: Problem,
+        evaluate_every: int | None,
+        timing_only: bool,
+        pilot: Pilot | None,
+        x0: Tensor,
+    ) -> None:
+        self.trace, self.clock, self.population, self.problem = trace, clock, population, problem
+        self.evaluate_every, self.timing_only = evaluate_every, timing_only
+        self.pilot = pilot
+        self.kept = BestModel(x0)
+        self.evaluated = 0  # number of gradients at the last evaluation
+        self.objective: Objective = "fixed"
+        self.gradient_size = math.nan  # see `Vitals.gradient`; it counts for the next event
+
+    def record_gradient(self, worker: SimulatedWorker, computed: Computed, push: Message | None) -> Event:
+        """Record a gradient just before it changes the model. ``push`` is its message to the server, if it has one."""
+        population, transits = self.population, worker.transits
+        lag = int("early" in computed.shared) if computed.shared else population.lag(worker.node) + worker.visits
+        transit = sum(transits) / len(transits) if transits else 0.0
+        gap, normalised, extra = 0.0, 0.0, {}
+        if not population.is_measured:
+            gap = normalised = math.nan
+        elif not self.timing_only:
+            model = population.mean()
+            gap, normalised = population.gap.measure(model, computed.x)
+            extra = population.measure(worker.node, push)
+            population.gap.record_update(model)
+        elif self.pilot is not None:  # an automatic run plans by times alone
+            extra = population.measure(worker.node, push)
+        if extra and computed.costs:
+            extra |= computed.costs.figures()
+        extra |= computed.shared
+        cost = computed.compute, computed.waited, worker.sent, transit
+        event = Event(
+            self.clock.now, worker.node.id, computed.step, lag, gap, normalised, computed.loss, *cost, extra=extra
+        )
+        worker.sent, worker.transits = 0.0, []
+        worker.undelivered += 1
+        self.trace.add(event)
+        if self.pilot is not None:
+            self._observe(self.pilot, event, computed.x)
+        return event
+
+    def _observe(self, pilot: Pilot, event: Event, x: Tensor) -> None:
+        """Show the pilot a gradient that was taken at ``x`` [d]."""
+        weights = math.nan if len(self.trace) % vitals.EVERY else vitals.size_of(x)
+        signs, self.gradient_size = Vitals(event.loss, event.lag, weights, self.gradient_size), math.nan
+        if alarm := pilot.observe(event, signs, self.objective, self.kept.standing):
+            self.trace.note(alarm)
+        for outlook in pilot.forecast(event, self.trace.header["gradients"]):
+            self.trace.note(outlook)
+        if pilot.watchdog.is_between_windows:
+            self.kept.judge(pilot.watchdog)
+            self.kept.offer(self.population.x(), pilot.watchdog)
+
+    def evaluate_due(self) -> None:
+        """Evaluate the model if it is time to."""
+        if self.evaluate_every and len(self.trace) % self.evaluate_every == 0:
+            self.evaluate()
+
+    def evaluate(self, earliest: float = 0.0) -> None:
+        """Evaluate the model, unless that was done after the last gradient. Raises `Diverged` if it is not finite.
+
+        The evaluation is dated at the last gradient, or at the time ``earliest`` if that is later.
+        """
+        if self.evaluated == len(self.trace):
+            return
+        self.evaluated = len(self.trace)
+        x = self.population.x()
+        if not bool(torch.isfinite(x).all()):
+            raise self.record_divergence("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
+        figures = {name: float(value) for name, value in self.problem.evaluate(x).items()}
+        self.trace.note(Evaluation(max(earliest, self.trace[-1].seconds), len(self.trace), figures))
+
+    def record_divergence(
+        self, reason: str, worker: int, step: int, cure: str = "lower the learning rate or lengthen the warm-up"
+    ) -> Diverged:
+        """Record that the run has diverged at this step of a worker, and return the error to raise."""
+        self.trace.note(Incident(self.clock.now, worker, "diverged"))
+        place = f"worker {worker}, step {step}, at {self.clock.now:.6g} s after {len(self.trace)} gradients"
+        method = type(self.population.method).__name__
+        return Diverged(f"{method} diverged at {place}: {reason}; {cure}", self.trace, worker, step)

@@ -18,29 +18,27 @@ from torch import Tensor
 
 from .._base.switches import Wish
 from ..auto.choice import Automatic
-from ..core.accumulated import Accumulated
 from ..core.clocked import ClockedMethod
+from ..core.descent import look_ahead
 from ..core.loops import SERVER
 from ..core.method import Method
-from ..core.problem import Problem, shapes_of
+from ..core.problem import Accumulated, Problem, shapes_of
 from ..core.schedule import Schedule
 from ..core.server import ParameterServer
 from ..core.tiles import Bits
 from ..kernels.vector import dense
-from ..methods.look_ahead import look_ahead
 from ..runtime.protocol.accounts.jobs import JobExtent, Timing
+from ..shared_steps.bookkeeping import Ends
 from ..shared_steps.buckets import BucketLayout
-from ..shared_steps.claims import JobCourse
-from ..shared_steps.codings import PackerPair
 from ..shared_steps.dealer import Add, Compute, Dealer, Wait
 from ..shared_steps.lag import lag_wish
 from ..shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder, devices_of
-from ..shared_steps.open_step import Ends
-from ..shared_steps.plan import BACKWARD, FORWARD, MAIN
+from ..shared_steps.pieces import PackerPair
+from ..shared_steps.plan import BACKWARD, FORWARD, MAIN, JobCourse
 from ..shared_steps.planner import CloseJobs, Deal, DealAhead
 from ..shared_steps.times import TransitMeter
 from ..trace import Notice
-from .recorder import Recorder
+from .run import Recorder
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
 

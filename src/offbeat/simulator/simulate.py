@@ -13,12 +13,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from .._base.log import SIMULATOR
 from .._base.switches import Wish
-from ..core.groups import grouped
-from ..core.limits import check_count
+from ..core.descent import grouped
+from ..core.lr import with_rule
 from ..core.method import Local, Method
 from ..core.problem import Problem, shapes_of, widened
-from ..core.rates import with_rule
 from ..core.server_optimizer import with_server_rule
+from ..core.values import check_count
 from ..errors import Failure
 from ..model.optimizer import in_order, rule_of, scheduled
 from ..trace import Event

@@ -26,7 +26,6 @@ from .._base.switches import Wish, checked_wish
 from ..auto.choice import Automatic
 from ..auto.pilot import Pilot
 from ..core.clocked import ClockedMethod
-from ..core.limits import check_count
 from ..core.loops import (
     SERVER,
     Ask,
@@ -44,28 +43,22 @@ from ..core.loops import (
     messages,
 )
 from ..core.method import Local, Message, Method, ServerMethod
-from ..core.periodic import round_clock
+from ..core.periodic import StepTimes, round_clock
 from ..core.problem import Point, Problem, is_batched, shapes_of, widened
-from ..core.rounds import StepTimes
 from ..core.tree import version
-from ..core.values import refuse
+from ..core.values import check_count, refuse
 from ..errors import Deadlock, Failure, WorkerLost
 from ..shared_steps.plan import MAIN
 from ..trace import Event, Incident, Trace
 from .clock import Clock
-from .clocked_visits import ClockedVisits, Surroundings
-from .cluster import Cluster, ClusterDraws, Crash, Join, Leave, MemberEvent
-from .faults import Crashes
+from .cluster import Cluster, ClusterDraws, Crash, Crashes, Join, Leave, MemberEvent
 from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched, result_of
-from .one_way import OneWayMessages, PeerVisits
+from .peers import OneWayMessages, PeerVisits, Reductions, TimedRounds
 from .population import PeerPopulation, ServerPopulation, average, population
 from .processors import Processors
-from .recorder import Recorder
-from .reductions import Reductions
-from .run import Run
-from .server_visits import ServerVisits
+from .run import Recorder, Run
+from .server_visits import ClockedVisits, ServerVisits, Surroundings
 from .shared_steps import JobStage, SimulatedSharing, shareable
-from .timed_rounds import TimedRounds
 from .timing_only import run_server, stand_in, timing_only
 from .transport import Transport
 from .workers import Computed, SimulatedWorker
@@ -293,7 +286,7 @@ class Simulation:
             self._start(node, SERVER)
         if shared is not None:
             self._share(shared.helpers)
-        self.trace.note(pilot.changed(self.clock.now))
+        self.trace.note(pilot.commit_change(self.clock.now))
 
     # shared steps
 
@@ -362,7 +355,7 @@ class Simulation:
             self._resume(worker, None)
         else:
             # after a change of the method no worker has the model with which the new one has begun
-            download = self.x0 if self.pilot.change or self.pilot.retreats else self.population.download(self.x0)
+            download = self.x0 if self.pilot.change or self.pilot.rollbacks else self.population.download(self.x0)
             self.transport.send(source, node.id, download, self._resume, worker, None)
 
     def _new_worker(self, node: Node) -> SimulatedWorker:
@@ -546,8 +539,8 @@ class Simulation:
             raise ValueError(f"{self.method!r} has changed parameters in place: its handlers must return new tensors")
         if not self._try_accept(worker, gradient):
             return
-        worker.node.count_of(self.problem, worker.steps - 1)
-        worker.node.clock(worker.compute, worker.waited)
+        worker.node.count_tokens_of(self.problem, worker.steps - 1)
+        worker.node.record_times(worker.compute, worker.waited)
         computed = Computed(worker.steps - 1, worker.x, gradient.loss, worker.compute, worker.waited)
         self._advance(worker, gradient.g, computed)
 
@@ -562,7 +555,7 @@ class Simulation:
             raise self.recorder.record_divergence(
                 gradient.error, worker.node.id, worker.steps - 1, "correct the problem's grad"
             )
-        if gradient.error and self.pilot.retreat(f"training has diverged: {gradient.error}"):
+        if gradient.error and self.pilot.try_roll_back(f"training has diverged: {gradient.error}"):
             self.clock.at(self.clock.now, 0, self._change_method)
             return False
         if gradient.error:

@@ -13,16 +13,15 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from ..core.groups import Grouped
+from ..core.descent import Grouped
+from ..core.lr import local_rule
 from ..core.method import Local, Method
 from ..core.problem import Problem
-from ..core.rates import local_rule
 from ..core.schedule import Schedule
 from ..core.server_optimizer import server_rule
 from ..core.values import replaced
 from ..trace import Event
-from .cluster import Cluster
-from .faults import hooks
+from .cluster import Cluster, hooks
 
 SHARES = (1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 2)
 """The lengths of the single-machine runs, as multiples of the length of the cluster's run."""

@@ -11,9 +11,9 @@ from typing import Any
 from torch import Tensor
 
 from ..core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
+from ..core.lr import among
 from ..core.method import Message, Method, ServerMethod
 from ..core.periodic import OuterMethod, PeriodicMethod
-from ..core.rates import among
 from ..core.server import ParameterServer
 from ..trace import Event, Trace
 from .workers import SimulatedWorker

@@ -8,8 +8,7 @@ from ..core.loops import SERVER
 from ..core.method import Message
 from ..trace import Traffic
 from .clock import Clock
-from .cluster import Cluster
-from .faults import hooks
+from .cluster import Cluster, hooks
 from .network import NetworkTraffic
 from .processors import Processors
 from .workers import SimulatedWorker, Transfer

@@ -10,7 +10,7 @@ from torch import Tensor
 from ..core.clocked import Costs
 from ..core.loops import Loop, Node, Request
 from ..core.method import Message
-from ..core.rounds import StepTimes
+from ..core.periodic import StepTimes
 from .gradients import GradientResult, PendingGradient
 
 

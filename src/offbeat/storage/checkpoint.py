@@ -25,10 +25,9 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 
 from .._base import formats
-from .._base.wsl import is_wsl
-from ..core.memory import Fetch, read_even_if_full
+from .._base.machine import is_wsl
 from ..kernels import blocks, pages
-from ..kernels.devices import are_single_threaded, beside_script
+from ..kernels.devices import Fetch, are_single_threaded, beside_script, read_even_if_full
 from ..kernels.home import views
 from ..kernels.vector import Vector, is_large
 from ..tensors.description import STATE_DTYPES
@@ -36,7 +35,7 @@ from ..tensors.tensor_bytes import view
 from . import container
 from .lineage import place_of
 from .migrations import checkpoints, snapshots
-from .migrations.context import RunContext
+from .migrations.snapshots import RunContext
 from .outlines import decode_changes, outline_of
 
 CHECKPOINTS = "checkpoints"
@@ -213,7 +212,7 @@ class Checkpoint:
                 """The steps of the run that it has."""
                 outline = outline_of(decode_changes(bytes(view(content["outline"]))))
                 self.outline = snapshots.upgraded(outline, content["snapshot"], RunContext())
-                """See `HostMachine.outline`."""
+                """See `HostState.outline`."""
                 self._states: dict[str, Tensor] = dict(content["states"])
                 self._tensors = [StoredTensor(*each) for each in content["tensors"]]
                 self.weights = self._tensors[: content["weights"]]

@@ -9,8 +9,9 @@ checkpoint, however old, since only a checkpoint has the optimizer's state. With
 model.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 from msgspec import Meta
 
@@ -33,7 +34,7 @@ def place_of(name: str) -> tuple[int, int]:
 
 
 @dataclass
-class CheckpointLine:
+class CheckpointLineage:
     """Says which lineage of checkpoints a run is on. The run may go back only to a checkpoint with its `number`.
 
     It is a part of the host's accounts, which only the host's state machine changes. Snapshots store its fields in this
@@ -47,3 +48,39 @@ class CheckpointLine:
 
     def end(self) -> None:
         self.number, self.stands_at = 0, ""
+
+
+FEW = 3
+"""A checkpoint is old if the host's model is more than this many intervals between checkpoints ahead, and as many
+steps."""
+
+
+class SavedState(NamedTuple):
+    """How far the run had come when its model or a checkpoint was saved."""
+
+    steps: int
+    trained: float
+    """See `Records.trained`."""
+
+
+def saved_state(content: Mapping[str, Any]) -> SavedState:
+    """Return how far the run had come, from a snapshot's ``content`` or a checkpoint's outline."""
+    return SavedState(sum(content["steps"].values()), content["trained"])
+
+
+class Setback(NamedTuple):
+    """What it costs to go back to a checkpoint."""
+
+    steps: int
+    """The steps that the host's model has beyond it. They are repeated."""
+    is_far: bool
+    """Whether the checkpoint is old, as when later ones could not be written or sent. The host then keeps its model."""
+
+
+def setback(model: SavedState, checkpoint: SavedState, interval: float) -> Setback:
+    """Return what it costs to go back from the host's ``model`` to a ``checkpoint``.
+
+    ``interval`` is the time in seconds after which the next checkpoint was due.
+    """
+    steps = max(0, model.steps - checkpoint.steps)
+    return Setback(steps, steps > FEW and model.trained - checkpoint.trained > FEW * interval)

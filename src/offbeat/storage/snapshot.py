@@ -25,8 +25,7 @@ from ..kernels.vector import Vector, is_large
 from ..tensors.tensor_bytes import aligned_bytes, view
 from . import container
 from .container import Damaged
-from .migrations.context import Parse, RunContext
-from .migrations.snapshots import upgraded
+from .migrations.snapshots import Parse, RunContext, upgraded
 
 Check = Callable[[Path, dict[str, Any]], None]
 """May refuse a snapshot by an error, before it takes memory. It gets the content with large tensors on the meta

@@ -8,7 +8,7 @@ import inspect
 from typing import NamedTuple
 
 from ..core.problem import Problem
-from ..model.flat import Flat
+from ..model.layout import Flat
 from .cifar import Cifar10, Cifar100
 from .data import DataCorrupt, DataDiffers, DataMissing, Where
 from .digits import Digits, DigitsMLP

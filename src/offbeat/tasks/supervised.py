@@ -15,11 +15,21 @@ from torch.utils.data import Dataset, IterableDataset, default_collate
 from ..core.problem import Point, Shapes
 from ..core.seeds import derive
 from ..core.values import refuse, require
-from ..model.flat import Flat
-from .gradients.draws import DRAW, EVALUATE, INIT, PythonSeeded, Seeded, all_seeded
-from .gradients.minibatches import DatasetExamples, Examples, Minibatches, TensorExamples
+from ..model.layout import Flat
+from .gradients import TaskModule
+from .gradients.minibatches import (
+    DRAW,
+    EVALUATE,
+    INIT,
+    DatasetExamples,
+    Examples,
+    Minibatches,
+    PythonSeeded,
+    Seeded,
+    TensorExamples,
+    all_seeded,
+)
 from .gradients.recorded_graph import Pair
-from .gradients.task_module import TaskModule
 
 Dtype = Literal["float32", "float64"]
 

@@ -13,11 +13,13 @@ does not get the tensor of the run.
 """
 
 import hashlib
+import math
+import struct
 from functools import cache
 
 import torch
 from torch import Tensor
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from ..kernels.blocks import CPU
 from .tensor_bytes import aligned_bytes, parts, view
@@ -86,3 +88,39 @@ def digest_and_sum(t: Tensor) -> tuple[int, int]:
 def block_digest(values: Tensor) -> int:
     """The XXH3 of a block of trainable parameters [n]. Half precision counts as float32, in which a host keeps it."""
     return xxh3_64_intdigest(view(aligned_bytes(values.to(CPU, torch.promote_types(values.dtype, torch.float32)))))
+
+
+HALVES = "torch.float16", "torch.bfloat16"
+"""The dtypes that may stand for each other."""
+ELEMENTS = 32
+"""How many elements a likeness has."""
+LAYOUT = struct.Struct(f"<Q{ELEMENTS}f")
+AT_ONCE = 1 << 22
+"""The most signs that are in memory at a time."""
+RELATIVE, ABSOLUTE = 2.0**-8 + 2.0**-10, 2.0**-24
+"""By how much the two roundings of a number can differ. Near zero, float16 has the coarser steps."""
+
+
+def likeness(t: Tensor) -> bytes:
+    """Return the likeness of ``t``, which may be on any device.
+
+    It is empty unless ``t`` has elements in half precision.
+    """
+    if str(t.dtype) not in HALVES or not t.numel():
+        return b""
+    flat, signs = t.reshape(-1), xxh3_64()
+    for part in torch.split(flat, AT_ONCE):
+        signs.update(view(part.signbit().view(torch.uint8).cpu()))
+    size = len(flat)  # an even step might meet only one column of a matrix
+    places = [(k * size + k * k * 2_654_435_761 % size) // ELEMENTS for k in range(ELEMENTS)]
+    return LAYOUT.pack(signs.intdigest(), *flat[places].tolist())
+
+
+def are_alike(ours: bytes, theirs: bytes) -> bool:
+    """Whether the tensors with these likenesses differ only by rounding."""
+    if not len(ours) == len(theirs) == LAYOUT.size:
+        return ours == theirs
+    (our_signs, *a), (their_signs, *b) = LAYOUT.unpack(ours), LAYOUT.unpack(theirs)
+    return our_signs == their_signs and all(
+        math.isclose(x, y, rel_tol=RELATIVE, abs_tol=ABSOLUTE) for x, y in zip(a, b, strict=True)
+    )

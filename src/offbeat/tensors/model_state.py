@@ -15,8 +15,7 @@ from torch import Tensor
 
 from ..kernels.vector import dense
 from .description import AVERAGE, SAME_DTYPE, STATE_DTYPES, StateAccount, StateEntry, difference
-from .digests import digest
-from .likeness import HALVES, are_alike
+from .digests import HALVES, are_alike, digest
 from .tensor_bytes import as_bytes
 
 

@@ -40,7 +40,7 @@ class Parcel:
         return self.length
 
     def set_unpacked(self, message: Message) -> None:
-        """Replace the parts of a worker's message by the result of `ServerMachine.unpacking`."""
+        """Replace the parts of a worker's message by the result of `HostMode.unpacking`."""
         self._unpacked, self.parts = message, []
 
     def take_unpacked(self) -> Message:

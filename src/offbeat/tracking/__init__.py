@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 KNOWN = {
-    "csv": "offbeat.tracking.table:CSV",
-    "tensorboard": "offbeat.tracking.tensorboard:TensorBoard",
-    "wandb": "offbeat.tracking.wandb:WandB",
-    "mlflow": "offbeat.tracking.mlflow:MLflow",
+    "csv": "offbeat.tracking.builtin:CSV",
+    "tensorboard": "offbeat.tracking.builtin:TensorBoard",
+    "wandb": "offbeat.tracking.builtin:WandB",
+    "mlflow": "offbeat.tracking.builtin:MLflow",
 }
 """The trackers of this library by name, each as ``module:Class``."""
 

@@ -4,19 +4,24 @@
 """
 
 import contextlib
+import json
 import logging
+import os
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from .._base.children import TICK, Child
+from .._base.children import TICK, Child, Request, follow_parent
 from .._base.json import dumps
+from .._base.log import Lines, lines_to
 from ..tracking import find
 from .feed import CLOSING
 from .follow import Tail
-from .web import listen
+from .watcher import Watcher
+from .web import directions, listen, page_token
 
 LOG = "watch.log"
 START_TIMEOUT = 60.0
@@ -78,3 +83,28 @@ def _first_line(process: Child) -> str:
         time.sleep(TICK)
     process.close()
     return line.decode(errors="replace").strip()
+
+
+def main(argument: str) -> None:
+    """Watch a run until this process is asked to stop. ``argument`` has the settings as JSON."""
+    settings = json.loads(argument)
+    requests: list[Request] = []
+    signal.signal(signal.SIGTERM, lambda *_: requests.append(Request.STOP))
+    follow_parent(requests.append)
+    folder, listener = Path(settings["folder"]), None if settings["page"] is None else listen(settings["page"])
+    token = "" if listener is None else page_token(listener, folder)
+    print("" if listener is None else directions(listener, folder), flush=True)
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # what trackers print goes to the log
+    with lines_to(Lines("%(message)s")):
+        trackers = {name: find(name) for name in settings["track"]}
+        watcher = Watcher(folder, listener, token, trackers)
+        try:
+            watcher.run(lambda: not requests)
+        except Exception as error:
+            logging.getLogger("offbeat.watch").exception(
+                f"the watcher failed ({error!r}): the run continues without it"
+            )
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

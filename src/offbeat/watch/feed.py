@@ -11,8 +11,7 @@ from typing import Any, NamedTuple
 
 from ..trace import Entry, Evaluation, Event
 from ..tracking import Tracker
-from .curve import GradientSums
-from .view import View
+from .view import GradientSums, View
 
 RESOLUTION = 500
 """A row is made when the number of gradients has grown by 1/500. A million gradients make some thousand rows."""

@@ -11,8 +11,154 @@ from typing import Any
 
 from .._base.throughput import SHARED_TRAFFIC, Throughput
 from ..trace import Entry, Evaluation, Event, Incident, Notice, Traffic, count
-from .curve import Curve
-from .timeline import Timeline
+
+BINS = 240
+"""Largest number of points of a curve. After the first tenth of a second of a run there are at least half as many."""
+FINEST = 2.0**-10
+"""Seconds in a bin at first. The width doubles each time that the run is longer than all bins together."""
+
+
+@dataclass(slots=True)
+class GradientSums:
+    """Running sums of the loss, lag and gap of some gradients, from which their means follow."""
+
+    gradients: int = 0
+    loss: float = 0.0
+    losses: int = 0  # gradients whose loss is known
+    lag: int = 0
+    max_lag: int = 0
+    gap: float = 0.0
+    gaps: int = 0  # gradients whose gap is known
+    last: float = 0.0  # in a bin of a curve: when its last gradient took effect
+
+    def add(self, loss: float, lag: int, gap: float) -> None:
+        """Add one gradient. nan: unknown."""
+        self.gradients += 1
+        self.lag += lag
+        if lag > self.max_lag:
+            self.max_lag = lag
+        if loss == loss:
+            self.loss += loss
+            self.losses += 1
+        if gap == gap:
+            self.gap += gap
+            self.gaps += 1
+
+    def merge(self, other: GradientSums) -> None:
+        """Add all gradients of ``other``."""
+        self.gradients += other.gradients
+        self.lag += other.lag
+        self.max_lag = max(self.max_lag, other.max_lag)
+        self.loss += other.loss
+        self.losses += other.losses
+        self.gap += other.gap
+        self.gaps += other.gaps
+        self.last = max(self.last, other.last)
+
+    def means(self) -> dict[str, float]:
+        """Mean loss, lag and gap, and the largest lag; nan for what is unknown."""
+        return {
+            "loss": _mean(self.loss, self.losses),
+            "lag": _mean(self.lag, self.gradients),
+            "lag_max": self.max_lag if self.gradients else math.nan,
+            "gap": _mean(self.gap, self.gaps),
+        }
+
+
+class Curve:
+    """The loss, lag and gap of a run or of one worker over time, in at most `BINS` bins of `GradientSums`.
+
+    A gradient belongs to the time at which it took effect. The bins get wider as the run gets longer.
+    """
+
+    def __init__(self) -> None:
+        self.width = FINEST  # seconds
+        self._bins: list[GradientSums] = []
+
+    def at(self, seconds: float) -> GradientSums:
+        """The bin that contains the time ``seconds``, for a gradient that has taken effect then."""
+        k = int(seconds / self.width)
+        if k >= BINS:
+            self._widen(seconds)
+            k = int(seconds / self.width)
+        while k >= len(self._bins):
+            self._bins.append(GradientSums())
+        self._bins[k].last = seconds
+        return self._bins[k]
+
+    def until(self, seconds: float) -> list[GradientSums]:
+        """All bins up to the time ``seconds``. All curves of a run have equally many then, of the same width."""
+        self._widen(seconds)
+        count = int(seconds / self.width) + 1
+        return (self._bins + [GradientSums() for _ in range(count - len(self._bins))])[:count]
+
+    def _widen(self, seconds: float) -> None:
+        """Merge bins in pairs until ``seconds`` is inside of the last possible one."""
+        while seconds / self.width >= BINS:
+            self.width *= 2
+            for one, other in zip(self._bins[::2], self._bins[1::2], strict=False):
+                one.merge(other)
+            self._bins = self._bins[::2]
+
+
+def _mean(total: float, count: int) -> float:
+    return total / count if count else math.nan
+
+
+class Timeline:
+    """Records when each worker has computed and when it has waited, in at most `BINS` bins of time.
+
+    All gradients of one message carry the time of its arrival, so their durations are laid out backwards from there.
+    """
+
+    def __init__(self) -> None:
+        self.width = FINEST  # seconds
+        self._bins: dict[int, tuple[list[float], list[float]]] = {}  # seconds computed, and seconds waited
+        self._arrival = 0.0
+        self._messages: dict[int, list[tuple[float, float]]] = {}  # that have arrived then, and may get more gradients
+
+    def add(self, seconds: float, worker: int, compute: float, waited: float) -> None:
+        """Add a gradient: see `Event`. Unknown times are 0 or nan."""
+        if 0 < compute < math.inf and 0 <= waited < math.inf and 0 <= seconds < math.inf:
+            if seconds != self._arrival:
+                for number, steps in self._messages.items():
+                    self._lay_out(steps, *self._bins[number])
+                self._arrival, self._messages = seconds, {}
+                self._widen(seconds)
+            if worker not in self._bins:
+                self._bins[worker] = [0.0] * BINS, [0.0] * BINS
+            self._messages.setdefault(worker, []).append((compute, waited))
+
+    def shares(self) -> dict[int, list[float | None]]:
+        """For each worker and each bin up to the last gradient, the share of waiting. None: it did neither."""
+        shares, count = {}, int(self._arrival / self.width) + 1
+        for worker, bins in sorted(self._bins.items()):
+            computed, waited = map(list, bins)
+            self._lay_out(self._messages.get(worker, []), computed, waited)
+            pairs = zip(computed[:count], waited, strict=False)
+            shares[worker] = [w / (c + w) if c + w > 1e-6 * self.width else None for c, w in pairs]
+        return shares
+
+    def _lay_out(self, steps: list[tuple[float, float]], computed: list[float], waited: list[float]) -> None:
+        """Add the ``steps`` of a message to the bins of its worker."""
+        end, width = self._arrival, self.width
+        for compute, wait in reversed(steps):
+            for seconds, bins in (compute, computed), (wait, waited):
+                begin, k = end - seconds if end > seconds else 0.0, int(end / width)
+                while k * width > begin:  # the part that lies in this bin
+                    bins[k] += end - k * width
+                    end, k = k * width, k - 1
+                bins[k] += end - begin
+                end = begin
+
+    def _widen(self, seconds: float) -> None:
+        """Merge bins in pairs until ``seconds`` is inside of the last one."""
+        while seconds / self.width >= BINS:
+            self.width *= 2
+            for both in self._bins.values():
+                for bins in both:
+                    bins[:] = [a + b for a, b in zip(bins[::2], bins[1::2], strict=True)] + [0.0] * (BINS // 2)
+
 
 WORKER_CURVES = 8
 """Largest number of workers that have a curve each. A larger run has only the curve of all workers together."""

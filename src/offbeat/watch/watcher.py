@@ -13,12 +13,10 @@ from .._base.throughput import method_text
 from ..trace import Entry
 from ..tracking import Tracker
 from .feed import Feed
-from .follow import Follower, Tail
-from .overview import is_long, stored
+from .follow import Follower, Tail, is_long, stored
 from .status import RunStatus
-from .summary import SHOWN, metrics, page_data
 from .view import View
-from .web import Web
+from .web import SHOWN, Web, metrics, page_data
 
 PAUSE = 0.25
 """Seconds between two readings of the folder."""

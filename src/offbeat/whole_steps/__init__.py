@@ -6,8 +6,7 @@ the others, which the worker adds to its parameters, and the plan for the next r
 down *stands by*.
 
     worker.py   `Rounds`, the engine of a `ClockedWorker` that ends its rounds, and lets it stand by
-    host.py     the server's state machine for such workers
-    turns.py    lets the guests of a round take turns on the host's link
+    host.py     the host's side: a parameter server with timed rounds
 
 The mathematics, and the plan of who stands by, are a method like any other: see `methods.added_moves`. Messages travel
 as those of any other method with a server do: see `parameter_server`.

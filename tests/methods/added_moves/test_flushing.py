@@ -6,7 +6,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core import compression
-from offbeat.methods.added_moves import leaving
+from offbeat.methods.added_moves import messages
 from offbeat.parameter_server.worker import Worker
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
@@ -67,7 +67,7 @@ def in_shipped(replica):
 
 @pytest.mark.usefixtures("_sizes")
 def test_a_pass_is_flushed_where_that_is_cheap(clock, monkeypatch):
-    monkeypatch.setattr(leaving, "CHEAP_SECONDS", 1e9)
+    monkeypatch.setattr(messages, "CHEAP_SECONDS", 1e9)
     assert is_whole(after_a_pass(clock, lambda replica: replica.model["w"].detach()))
 
 
@@ -83,8 +83,8 @@ def test_a_pass_is_flushed_where_that_is_cheap(clock, monkeypatch):
 )
 @pytest.mark.further
 def test_on_a_slow_link_a_pass_is_flushed_if_the_script_asks_for_the_model(clock, monkeypatch, read, flushes):
-    monkeypatch.setattr(leaving, "CHEAP_SECONDS", -1e9)
-    monkeypatch.setattr(leaving, "CHEAP_SHARE", -1e9)
+    monkeypatch.setattr(messages, "CHEAP_SECONDS", -1e9)
+    monkeypatch.setattr(messages, "CHEAP_SHARE", -1e9)
     assert is_whole(after_a_pass(clock, read)) == flushes
 
 
@@ -103,9 +103,9 @@ def test_a_script_that_fails_between_steps_sends_its_round(clock, method, error)
 
     with pytest.raises(error):
         script()
-    clock.wait_until(lambda: not run.machine.sessions, "the worker's end")
+    clock.wait_until(lambda: not run.state.sessions, "the worker's end")
     w = run.server.model()["w"]
-    assert run.machine.leases.used == 20
+    assert run.state.leases.used == 20
     assert (w[:, :20] > 0).all()
     assert not w[:, 20:].any()
 
@@ -115,7 +115,7 @@ def test_a_worker_that_is_cut_off_before_it_has_flushed_is_reported(clock, monke
     replica = join(SPARSE, run)
     for i in replica.steps(STEPS):
         step(replica, i)
-    monkeypatch.setattr(Worker, "_hand_in", lambda worker: None)
+    monkeypatch.setattr(Worker, "send_last_messages", lambda worker: None)
     replica.leave()
     run.join()
     (text,) = run.trace().shortfalls

@@ -5,8 +5,8 @@ import random
 import pytest
 import torch
 
-from offbeat.core.sketch import SKETCH
-from offbeat.methods.added_moves.gain import LATE, RAMP, STRAINED_LR_FACTOR, WARM_UP, Changes, Feedback, whole_workers
+from offbeat.core.compression import SKETCH
+from offbeat.methods.added_moves.rule import LATE, RAMP, STRAINED_LR_FACTOR, WARM_UP, Changes, Feedback, whole_workers
 
 pytestmark = pytest.mark.quick
 

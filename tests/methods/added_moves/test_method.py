@@ -11,7 +11,7 @@ from offbeat.core.clocked import Costs
 from offbeat.core.compression import Malformed
 from offbeat.core.loops import Node, last_messages
 from offbeat.core.server import ParameterServer
-from offbeat.methods.added_moves import leaving as flushing
+from offbeat.methods.added_moves import messages
 from offbeat.methods.added_moves.codecs import TERNARY
 from offbeat.methods.added_moves.messages import header_of
 from offbeat.methods.added_moves.timetable import FIRST_OVERLAP
@@ -103,8 +103,8 @@ def test_a_simulation_ends_with_all_that_codes_have_held_back(bits, events):
 
 def leaving(monkeypatch, workers, bits, dense_is_cheap):
     """A server, and its worker 0, which leaves after some rounds."""
-    monkeypatch.setattr(flushing, "CHEAP_SECONDS", 1e9 if dense_is_cheap else -1e9)
-    monkeypatch.setattr(flushing, "CHEAP_SHARE", -1e9)
+    monkeypatch.setattr(messages, "CHEAP_SECONDS", 1e9 if dense_is_cheap else -1e9)
+    monkeypatch.setattr(messages, "CHEAP_SHARE", -1e9)
     server = ParameterServer.start(ob.AddedMoves(overlap=False, bits=bits), Slope().x0())
     states = {k: server.method.init(server.join(k)) for k in range(workers)}
     codecs_of_rounds(server, states)

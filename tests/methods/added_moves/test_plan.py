@@ -14,8 +14,7 @@ from offbeat.core.clocked import Costs
 from offbeat.core.server import ParameterServer
 from offbeat.methods.added_moves.codecs import DENSE, TERNARY, prices
 from offbeat.methods.added_moves.method import LARGE
-from offbeat.methods.added_moves.plan import Choice, Pinned, Planner
-from offbeat.methods.added_moves.times import Bottleneck, ExchangeTimes, Pace
+from offbeat.methods.added_moves.plan import Bottleneck, Choice, ExchangeTimes, Pace, Pinned, Planner
 from offbeat.trace import Load
 
 pytestmark = [pytest.mark.quick, pytest.mark.sweep]

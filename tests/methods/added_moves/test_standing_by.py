@@ -8,7 +8,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.core import compression
-from offbeat.methods.added_moves import leaving, timetable
+from offbeat.methods.added_moves import messages, timetable
 from offbeat.methods.added_moves.fleet import Fleet
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
@@ -30,8 +30,8 @@ def _harmful_guests(monkeypatch):
         return [place for place, each in fleet.candidates.items() if each.is_needed] or [*fleet.candidates][:1]
 
     monkeypatch.setattr(Fleet, "chosen", chosen)
-    monkeypatch.setattr(leaving, "CHEAP_SECONDS", -1e9)
-    monkeypatch.setattr(leaving, "CHEAP_SHARE", -1e9)
+    monkeypatch.setattr(messages, "CHEAP_SECONDS", -1e9)
+    monkeypatch.setattr(messages, "CHEAP_SHARE", -1e9)
 
 
 @pytest.fixture
@@ -58,7 +58,9 @@ def step(replica, column):
 
 def is_standing_by(run):
     return (
-        1 in run.machine.leases.roster.standing_by and 1 in run.machine._benched and not run.machine.leases.held_by(1)
+        1 in run.state.leases.roster.standing_by
+        and 1 in run.state.mode.whole.standby.announced
+        and not run.state.leases.held_by(1)
     )
 
 
@@ -86,7 +88,7 @@ def held_until(condition, run):
     before, unless the guest has left. Its rounds go on."""
 
     def before_step(replica, taken):
-        if taken >= 8 and 1 in run.machine.sessions and not condition(run):
+        if taken >= 8 and 1 in run.state.sessions and not condition(run):
             end = run.clock.now() + 1.0
             while not condition(run) and run.clock.now() < end:
                 run.clock.sleep(0.01)
@@ -151,8 +153,8 @@ def test_it_takes_over_while_the_other_worker_hangs(run, monkeypatch):
         if not has_hung:
             hold(replica, taken)
         if is_standing_by(run) and not has_hung:
-            before = run.machine.records.steps[1]
-            run.wait_until(lambda: run.machine.records.steps[1] > before + 5, "steps of the guest")
+            before = run.state.records.steps[1]
+            run.wait_until(lambda: run.state.records.steps[1] > before + 5, "steps of the guest")
             has_hung.append(True)
 
     together(run, lambda: train(main, hang), lambda: train(guest))
@@ -186,7 +188,7 @@ def test_a_run_in_which_a_worker_has_stood_by_and_returned_is_replayed(serve, mo
         worker = connect_worker(run.rendezvous(number), problem)
         joined()
         while (ticket := worker.draw()) is not None:
-            worker.use(ticket)
+            worker.book.begin(ticket)
             if number == 0 and not is_called:
                 hold(None, worker.node.step)
                 if is_standing_by(run):
@@ -217,15 +219,15 @@ def test_a_worker_that_is_stopped_while_it_stands_by_leaves_in_good_order_and_th
                 if is_standing_by(run):
                     is_stopped.append(True)
                 if is_stopped:
-                    run.wait_until(lambda: replica is guest or 1 not in run.machine.sessions, "the guest's end")
+                    run.wait_until(lambda: replica is guest or 1 not in run.state.sessions, "the guest's end")
                     return replica.leave(done=False)
         raise AssertionError("the guest has never stood by")
 
     run.clock.map(work, (main, guest))
-    run.wait_until(lambda: not run.machine.sessions, "the end of both workers")
+    run.wait_until(lambda: not run.state.sessions, "the end of both workers")
     run.stop()
     assert not any(each.what == "crashed" for each in run.trace().incidents)
-    run, used = serve(RunConfig(METHOD, workers=2, beat=0.05, transport="tcp"), resume=True), run.machine.leases.used
+    run, used = serve(RunConfig(METHOD, workers=2, beat=0.05, transport="tcp"), resume=True), run.state.leases.used
     main, guest = join(run, 0), join(run, 1)
     (mains, _), (guests, _) = together(run, lambda: train(main), lambda: train(guest))
     assert used + sum(mains) + sum(guests) == 2 * STEPS
@@ -241,15 +243,15 @@ def test_the_leases_know_who_stands_by(serve, run, is_resumed):
             if i == 3:
                 break
         first.leave(done=False)
-        run.wait_until(lambda: not run.machine.sessions, "the worker's end")
+        run.wait_until(lambda: not run.state.sessions, "the worker's end")
         run.stop()
         run = serve(RunConfig(METHOD, workers=2, beat=0.05, transport="tcp"), resume=True)
-        assert run.machine.leases.used == 4
+        assert run.state.leases.used == 4
     known, hold = set(), held_until(is_standing_by, run)
 
     def before_step(replica, taken):
         hold(replica, taken)
-        known.update(run.machine.leases.roster.standing_by.copy())
+        known.update(run.state.leases.roster.standing_by.copy())
 
     main, guest = join(run, 0), join(run, 1)
     together(run, lambda: train(main, before_step), lambda: train(guest))

@@ -3,8 +3,8 @@
 import pytest
 
 import offbeat as ob
+from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.replica.harness import Harness
 from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.test_counters import join, step
@@ -36,7 +36,7 @@ def saving(saved, seconds, data=range(200)):
             step(replica)
             for due in replica.every(20):
                 replica.model_state()
-                saved[due] = run.machine.gradients
+                saved[due] = run.state.gradients
                 compute(replica, seconds)
 
     return work
@@ -47,7 +47,7 @@ def test_each_file_is_written_with_about_its_model(clock, method):
     run = pair(clock, saving(saved := {}, 60 * STEP), method)
     assert [*saved][:9] == list(range(20, 200, 20))
     assert all(steps <= due + 20 for due, steps in saved.items()), saved
-    assert run.machine.leases.used == 200
+    assert run.state.leases.used == 200
     assert not [text for text in run.notices() if "missed" in text]
 
 
@@ -77,7 +77,7 @@ def test_the_others_wait_in_a_stream_too(clock):
             step(replica)
             if replica.every(20):
                 compute(replica, 30.0)
-                leads.append(run.machine.gradients - item)
+                leads.append(run.state.gradients - item)
 
     pair(clock, work)
     assert max(leads) <= 30
@@ -89,17 +89,17 @@ def test_the_others_name_their_wait_and_go_on_if_the_main_script_hangs(clock, mo
     assert [*saved][:1] == [20]
     assert 40 not in saved
     assert sum("the other workers wait for worker 0" in notice for notice in run.notices()) == 1
-    assert sum("it has missed steps 40 to" in each.text for each in run.machine.records.checks.shortfalls()) == 1
+    assert sum("it has missed steps 40 to" in each.text for each in run.state.records.checks.shortfalls()) == 1
 
 
 def test_a_library_skips_no_epoch_after_a_long_evaluation(clock):
     found = []
 
     def work(replica, run):
-        harness = Harness(replica)
+        manager = expect_library_loop(replica)
         for epoch in range(5):
-            found.extend([harness.run_epoch()] if replica.main else [])
-            for _ in harness.shard(range(10), epoch, 1, PassPlan()):
+            found.extend([manager.passes.host.run_epoch()] if replica.main else [])
+            for _ in Steps(manager, range(10), epoch, 1, PassPlan()):
                 step(replica)
             compute(replica, 50 * STEP * replica.main)
 

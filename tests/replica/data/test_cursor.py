@@ -1,6 +1,6 @@
 """`Cursor`: the positions of a worker."""
 
-from offbeat.replica.data.cursor import Cursor
+from offbeat.replica.data.position import Cursor
 
 
 def test_the_count_jumps_over_the_steps_of_others_and_never_goes_back() -> None:

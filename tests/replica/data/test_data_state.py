@@ -62,7 +62,7 @@ def test_a_new_run_trains_exactly_what_the_checkpoint_lacks(clock: Clock, method
     replica.finish()
     again.join()
     assert replica.model["w"].all()
-    assert (again.machine.leases.expected, again.trace().shortfalls) == (lacking, [])
+    assert (again.state.leases.expected, again.trace().shortfalls) == (lacking, [])
 
 
 @pytest.mark.parametrize("taken", [5, LENGTH, LENGTH + 3, EPOCHS * LENGTH])

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.replica.data import dummy_steps, run_length
+from offbeat.replica.data import position
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import compute
 
@@ -45,8 +45,8 @@ def learn(replica, minibatches):
 
 @pytest.fixture(autouse=True)
 def _few_empty_passes(monkeypatch):
-    monkeypatch.setattr(dummy_steps, "CYCLING", 3)
-    monkeypatch.setattr(run_length, "MAX_EMPTY", 6)
+    monkeypatch.setattr(position, "CYCLING", 3)
+    monkeypatch.setattr(position, "MAX_EMPTY", 6)
 
 
 @pytest.mark.parametrize("steps", [24, 25, 30])
@@ -68,7 +68,7 @@ def test_each_worker_ends_and_the_run_has_its_steps_and_no_more(clock, method, r
     ends, weights, saved = zip(*clock.map(script, range(3)), strict=True)
     run.join()
     assert (ends, saved) == ((steps,) * 3, ([steps], [], []))
-    assert (run.machine.leases.used, run.trace().shortfalls) == (steps, [])
+    assert (run.state.leases.used, run.trace().shortfalls) == (steps, [])
     assert set(weights) == {-steps if method == "server" else weights[0]}
 
 
@@ -102,12 +102,12 @@ def test_a_step_with_minibatches_and_fillers_is_taken(clock):
 
     clock.map(script, range(2))
     run.join()
-    assert (run.machine.leases.used, run.trace().shortfalls) == (25, [])
+    assert (run.state.leases.used, run.trace().shortfalls) == (25, [])
     assert -25 - 2 * 2 <= run.x().item() <= -25
 
 
 def test_a_for_loop_gets_no_filler_and_an_endless_one_is_refused(clock, monkeypatch):
-    monkeypatch.setattr(dummy_steps, "CYCLING", 100)
+    monkeypatch.setattr(position, "CYCLING", 100)
     run = clock.serve(RunConfig(METHODS["server"], workers=2))
 
     def script(worker):

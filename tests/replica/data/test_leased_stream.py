@@ -12,7 +12,7 @@ from offbeat.replica.data import leased_stream
 from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Opening
-from offbeat.storage.migrations import streams
+from offbeat.storage.migrations import unnumbered
 from tests.support.loaders import (
     flatten,
     leave_run,
@@ -120,7 +120,7 @@ def test_a_stream_that_was_stored_in_partitions_has_exactly_its_unused_items(str
     PassOpener(leases).open(0, stream)
     state = leases.state_dict()
     state["passes"][0]["streamed"] = streamed
-    resumed.load_state_dict(streams.leases_without_partitions(state))
+    resumed.load_state_dict(unnumbered.leases_without_partitions(state))
     resumed.join(0)
     PassOpener(resumed).open(0, stream)
     assert [lease.minibatch for lease in LeaseGranter(resumed).take(0, 10 - len(used)).leases] == sorted(
@@ -130,13 +130,13 @@ def test_a_stream_that_was_stored_in_partitions_has_exactly_its_unused_items(str
 
 def test_a_stored_pass_of_a_stream_is_over_if_all_its_partitions_have_begun_the_next_one():
     stored = [[(0, 2, 9), (1, 2, 8)], [(0, 2, 3), (1, 2, 6)], [(0, 2, 1)]]
-    rests = streams.rests_without_partitions([{"number": k, "streamed": each} for k, each in enumerate(stored)])
+    rests = unnumbered.rests_without_partitions([{"number": k, "streamed": each} for k, each in enumerate(stored)])
     assert rests == [{"number": 1, "next": 6, "left": [4]}, {"number": 2, "next": 1, "left": []}]
     passes = [
         {"key": [0, k], "drained": False, "streamed": {(i, n): end for i, n, end in each}}
         for k, each in enumerate(stored)
     ]
-    leases = streams.leases_without_partitions({"passes": passes, "first": {}, "over": {}})
+    leases = unnumbered.leases_without_partitions({"passes": passes, "first": {}, "over": {}})
     assert (leases["first"], leases["over"]) == ({0: 1}, {0: []})
     assert [(each["next"], each["returned"], each["drained"]) for each in leases["passes"]] == [
         (6, [4], True),

@@ -11,11 +11,11 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 import offbeat as ob
-from offbeat.replica.data.generators import generators_of, packed
+from offbeat.replica.data.orders import generators_of, packed
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Opening, PassKey
-from offbeat.runtime.protocol.accounts.origins import SEEDED
+from offbeat.runtime.protocol.accounts.pass_table import SEEDED
 from offbeat.runtime.protocol.accounts.requests import AskOrigin, LeaseRequest
 from tests.support.loaders import SGD, flatten, loader, number_dataset, run_config, train_on
 from tests.support.virtual_runs import compute
@@ -128,7 +128,7 @@ def test_a_script_that_seeds_each_epoch_keeps_its_order_after_a_restart(clock):
 def test_a_data_state_has_the_order_of_its_pass(clock, is_earlier):
     run = clock.serve(run_config(workers=1))
     if is_earlier:
-        run.machine.dispatcher.origins.load_state_dict(None)
+        run.state.dispatcher.origins.load_state_dict(None)
     replica = replica_of(run.rendezvous(0), seed=1)
     loop = train_on(replica, replica.shard(loader(), epoch=0))
     seen, state = flatten(islice(loop, 5)), replica.data_state()
@@ -215,8 +215,8 @@ def test_a_skip_without_a_readable_order_trains_and_warns(orders, caplog, fault)
 
 
 def test_only_the_newest_orders_are_kept_and_no_other_file_is_deleted(orders, monkeypatch):
-    monkeypatch.setattr("offbeat.replica.data.past_origins.MOST", 2)
-    monkeypatch.setattr("offbeat.replica.data.past_origins.SLACK", 1)
+    monkeypatch.setattr("offbeat.replica.data.origins.MOST", 2)
+    monkeypatch.setattr("offbeat.replica.data.origins.SLACK", 1)
     orders.mkdir()
     (orders / "my-own-four-words").touch()
     part_of_epochs(0)
@@ -236,10 +236,10 @@ def test_a_run_with_a_seed_or_of_an_earlier_release_has_the_order_of_that_releas
     """The numbers are those of offbeat 0.8."""
     run = clock.serve(run_config(workers=1, seed=seed))
     if not seed:
-        state = run.machine.dispatcher.state_dict()
+        state = run.state.dispatcher.state_dict()
         state["origins"] = None  # as its migration has it
-        run.machine.dispatcher.load_state_dict(state)
-        run.machine.dispatcher.load_state_dict(run.machine.dispatcher.state_dict())
+        run.state.dispatcher.load_state_dict(state)
+        run.state.dispatcher.load_state_dict(run.state.dispatcher.state_dict())
     replica = replica_of(run.rendezvous(0), seed=11)
     epochs = [list(train_on(replica, replica.shard(loader()))) for _ in replica.epochs(2)]
     assert [epoch[0] for epoch in epochs] == begins
@@ -251,7 +251,7 @@ def test_a_worker_takes_the_order_of_a_run_that_has_come_to_its_pass_anew(clock)
     loop = train_on(replica, replica.shard(own_generator(), epoch=0))
     next(loop)
     other = torch.Generator().manual_seed(4)
-    run.machine.dispatcher.origins.load_state_dict(
+    run.state.dispatcher.origins.load_state_dict(
         [[0, 0, packed([{"generator 0": generators_of([loader(generator=other)])["generator 0"].text()}, True])]]
     )
     run.cut(0)
@@ -289,7 +289,7 @@ def test_an_order_that_cannot_be_the_lone_one_is_named_and_not_repeated(pcs, kin
 )
 def test_an_invalid_origin_is_named(clock, text, words):
     run = clock.serve(run_config(workers=1))
-    run.machine.dispatcher.origins.load_state_dict([[0, 0, text]])
+    run.state.dispatcher.origins.load_state_dict([[0, 0, text]])
     replica = replica_of(run.rendezvous(0))
     with pytest.raises(ValueError, match=words):
         next(iter(replica.shard(loader(), epoch=0)))

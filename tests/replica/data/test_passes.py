@@ -19,8 +19,7 @@ from torch.utils.data import (
 )
 
 import offbeat as ob
-from offbeat.replica.data.generators import GeneratorStates
-from offbeat.replica.data.orders import AHEAD, WINDOW, Order
+from offbeat.replica.data.orders import AHEAD, WINDOW, GeneratorStates, Order
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease
 from tests.support.loaders import (
     DATASET_SIZE,
@@ -69,7 +68,7 @@ def test_a_pass_after_an_interrupted_one_is_complete(method: ob.Method) -> None:
     for stop in (3, 1, None, None):
         seen = [n for batch in itertools.islice(train_on(replica, replica.shard(loader())), stop) for n in batch]
         assert len(seen) == len(set(seen)) == (DATASET_SIZE if stop is None else 2 * stop)
-        assert replica._guard.unfinished == (stop is not None)
+        assert replica._manager.guard.unfinished == (stop is not None)
     replica.leave()
 
 
@@ -291,7 +290,7 @@ def test_passes_that_differ_among_workers_are_refused(clock: Clock) -> None:
         assert list(a.shard(one))
         with pytest.raises(ValueError, match=message):
             list(b.shard(other))
-    assert run.server.machine.records.refused == len(cases)
+    assert run.server.state.records.refused == len(cases)
     leave_run(run, a, b)
 
 
@@ -455,13 +454,13 @@ def test_only_minibatches_that_were_begun_count_as_lost(clock: Clock) -> None:
     batches = iter(replica.shard(loader(num_workers=2)))
     for (x,) in itertools.islice(batches, 2):
         train_step(replica, x)
-    assert len(run.server.machine.leases.held_by(0)) > 1
+    assert len(run.server.state.leases.held_by(0)) > 1
     replica.worker.exchange._disconnect()
     (crash,) = clock.wait_until(
         lambda: [i for i in run.trace().incidents if i.what == "crashed"], "the crash in the trace"
     )
     assert crash.lost == 1
-    assert Lease(COUNTED, 0, 0) not in run.server.machine.leases.held_by(0)
+    assert Lease(COUNTED, 0, 0) not in run.server.state.leases.held_by(0)
     del batches
     run.stop()
     replica.leave()

@@ -10,7 +10,7 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 
 import offbeat as ob
-from offbeat.runtime.protocol.accounts.requests import ShareRates
+from offbeat.runtime.protocol.accounts.requests import ShareLRs
 from tests.support.loaders import DATASET_SIZE, leave_run, loader, run_config, train_by_turns, train_step
 from tests.support.virtual_runs import Clock, VirtualRun
 
@@ -155,7 +155,7 @@ def test_a_schedule_by_hand_is_not_disturbed_and_costs_no_requests(clock: Clock)
     train_by_turns(a.train(3, before_step=decay), b.train(3, before_step=decay))
     leave_run(run, a.replica, b.replica)
     assert a.rates | b.rates == pytest.approx({k: 0.9**k for k in range(1, 3 * LENGTH + 1)})
-    assert sum(isinstance(asked, ShareRates) for asked in sent) == 3, "one for each pass"
+    assert sum(isinstance(asked, ShareLRs) for asked in sent) == 3, "one for each pass"
 
 
 def test_a_slow_worker_keeps_the_rate_of_its_own_epoch(clock: Clock) -> None:

@@ -44,7 +44,7 @@ def test_each_example_is_used_once_in_steps_of_the_workers_own_size(clock: Clock
         for (batch, accumulate), seen in zip(shapes, sizes, strict=True):
             assert set(seen[:-1]) == {batch * (accumulate or 1)}
     leave_run(run, *replicas)
-    assert run.server.machine.leases.is_exhausted
+    assert run.server.state.leases.is_exhausted
 
 
 def test_a_loader_that_drops_short_minibatches_gets_none(clock: Clock) -> None:

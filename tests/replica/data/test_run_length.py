@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 import offbeat as ob
-from offbeat.replica.data import run_length
+from offbeat.replica.data import position
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.data.test_attendance import pair
 from tests.replica.test_counters import DATA, join, step
@@ -38,12 +38,12 @@ def test_a_guest_with_other_epochs_or_max_steps_does_not_change_the_run(clock, m
 
     clock.map(script, range(2))
     run.join()
-    assert (run.machine.gradients, run.trace().shortfalls) == (40, [])
+    assert (run.state.gradients, run.trace().shortfalls) == (40, [])
     assert sum("and that of worker 0 is" in text for text in run.notices()) == 1
 
 
 def test_a_guest_that_waits_for_its_own_last_step_is_told_why_that_does_not_come(clock, monkeypatch):
-    monkeypatch.setattr(run_length, "MAX_EMPTY", 3)
+    monkeypatch.setattr(position, "MAX_EMPTY", 3)
     run = serve(clock, ("length",))
 
     def script(worker):
@@ -64,7 +64,7 @@ def test_the_method_plans_in_steps_if_a_script_takes_one_for_several_minibatches
         for _ in replica.epochs(2):
             for k, _ in enumerate(replica.shard(range(80)), 1):
                 replica.model["w"].sum().backward() if k % per_step else step(replica)
-                totals.add(run.machine.server.state.timetable.total)
+                totals.add(run.state.mode.model.server.state.timetable.total)
 
     run = pair(clock, work)
     assert (min(totals - {0}), max(totals)) == pytest.approx((160 / per_step,) * 2, rel=0.06)

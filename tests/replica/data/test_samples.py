@@ -218,7 +218,7 @@ def test_a_late_worker_with_other_data_takes_no_step_also_after_its_restart(
     for _ in a.shard(ours, epoch=0):
         train_step(a, torch.ones(1))
     first = clock.start(next, iter(b.shard(theirs, epoch=1)))
-    clock.wait_until(lambda: run.machine.dispatcher.samples.wants(0), "the doubt")
+    clock.wait_until(lambda: run.state.dispatcher.samples.wants(0), "the doubt")
     for _ in a.shard(ours, epoch=1):
         train_step(a, torch.ones(1))
     with pytest.raises(ValueError, match=DIFFER):
@@ -238,7 +238,7 @@ def test_a_worker_that_comes_after_the_end_with_longer_data_fails_the_run(clock:
     b = ob.Replica(torch.nn.Linear(1, 1), rendezvous=run.rendezvous(1))
     with pytest.raises(ValueError, match="320 minibatches in epoch 0, after the run had trained on 2"):
         next(iter(b.shard(list(range(320)), epoch=0)))
-    assert [each.is_failure for each in run.machine.records.checks.shortfalls()] == [True]
+    assert [each.is_failure for each in run.state.records.checks.shortfalls()] == [True]
     leave_run(run, a, b)
 
 

@@ -67,7 +67,7 @@ def test_another_worker_trains_what_one_skips(how: str, clock: Clock) -> None:
     assert not main.done()  # it waits for the minibatches that the other one holds
     assert Counter(seen + flatten(second) + main.result()) == each(2)
     leave_run(run, a, b)
-    assert (run.machine.leases.passes.stepless(), run.machine.leases.used) == (0, 2 * SIZE)
+    assert (run.state.leases.passes.stepless(), run.state.leases.used) == (0, 2 * SIZE)
 
 
 @pytest.mark.parametrize(
@@ -89,12 +89,12 @@ def test_a_worker_that_skips_everything_does_not_use_up_the_run(method: Any, hea
 
     first = clock.start(train, 0, failing)
     if isinstance(method, ob.methods.LocalSGD):  # a peer that is done waits for the others
-        clock.wait_until(lambda: run.machine.sessions, "worker 0")
+        clock.wait_until(lambda: run.state.sessions, "worker 0")
     else:
         first.result()
     seen = train(1, plain) + first.result()
     assert Counter(seen) == each(2)
-    assert run.machine.leases.passes.stepless() == 0
+    assert run.state.leases.passes.stepless() == 0
 
 
 @pytest.mark.parametrize("data", [DATA, iter], ids=["leased", "stream"])
@@ -104,7 +104,7 @@ def test_minibatches_that_all_workers_skip_are_counted(data: Any, clock: Clock, 
     seen = train_by_turns(*(loop(one, one.shard(iter(DATA) if data is iter else data)) for one in replicas))
     leave_run(run, *replicas)
     assert Counter(flatten(seen)) == each(1, (k for k in range(SIZE) if k % 5))
-    assert run.machine.leases.passes.stepless() == SIZE // 5
+    assert run.state.leases.passes.stepless() == SIZE // 5
     assert caplog.text.count("minibatches that led to no step at this worker") == 2
 
 
@@ -172,7 +172,7 @@ def test_other_loops_skip_nothing(loop: Loop, clock: Clock, caplog: Any) -> None
     replicas = make_replicas(run)
     assert Counter(flatten(train_by_turns(*(epochs(replica, loop) for replica in replicas)))) == each(2)
     leave_run(run, *replicas)
-    assert run.machine.leases.passes.stepless() == 0
+    assert run.state.leases.passes.stepless() == 0
     assert "no step" not in caplog.text
 
 

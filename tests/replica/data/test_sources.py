@@ -120,7 +120,7 @@ def test_the_minibatches_of_a_step_are_leased_together(clock: Clock, data: Any) 
         assert b.passes.position in (1, 2, 3)
     next(first)
     a.leave(done=False)
-    run.wait_until(lambda: 0 not in run.machine.sessions, "the host to take its minibatches back")
+    run.wait_until(lambda: 0 not in run.state.sessions, "the host to take its minibatches back")
     for found in second:
         train_step(b, torch.ones(1, 1))
         seen.append(found)

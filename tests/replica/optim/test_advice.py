@@ -122,9 +122,9 @@ def test_a_flag_an_argument_or_a_gain_keeps_the_scripts_settings(clock, config, 
 
     def work(rendezvous):
         with joined(rendezvous, **options) as replica:
-            binding = replica._binding
+            binding = replica._manager.binding
             binding.read_tempo(replica.worker.terms, 3)
-            return binding.tempo.rate
+            return binding.tempo.lr_factor
 
     assert clock.map(work, [run.rendezvous(worker) for worker in range(3)]) == [rate] * 3
 

@@ -9,8 +9,7 @@ from torch import optim
 
 import offbeat as ob
 from offbeat._base.throughput import method_text
-from offbeat.replica.optim.combined import CombinedOptimizer
-from offbeat.replica.optim.naming import LONGEST, name_of
+from offbeat.replica.optim.inspection import LONGEST, CombinedOptimizer, name_of
 from offbeat.replica.optim.optimizer import OptionalOptimizer
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock

@@ -12,12 +12,12 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim import lr_scheduler as schedulers
 
 import offbeat as ob
-from offbeat.core.rates import dial_of, rate_of, with_rate
+from offbeat.core.lr import dial_of, lr_of, with_lr
 from offbeat.core.schedule import Schedule
 from offbeat.entry import join_server
 from offbeat.replica.optim.optimizer import OptionalOptimizer
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.worker.driver import Remarks
+from offbeat.runtime.worker.reports import Remarks
 from offbeat.simulator.replay import replay
 from tests.support.cases import matrix_except_every
 from tests.support.runs import make_logger, remote_server
@@ -68,7 +68,7 @@ def exponential(optimizer: torch.optim.Optimizer) -> Any:
 @pytest.mark.parametrize("cls", matrix_except_every(4, ob.methods.all_methods()), ids=lambda cls: cls.__name__)
 def test_a_scheduler_equals_a_schedule_of_the_method(cls: type[ob.Method]) -> None:
     method, model, other = cls(), net(), net()
-    expected = train(other, ob.Replica(other, with_rate(method, Decay(float(rate_of(method))))))  # type: ignore[arg-type]
+    expected = train(other, ob.Replica(other, with_lr(method, Decay(float(lr_of(method))))))  # type: ignore[arg-type]
     torch.testing.assert_close(train(model, ob.Replica(model, method), exponential), expected, rtol=1e-12, atol=1e-13)
     constant = net()
     assert not torch.allclose(train(constant, ob.Replica(constant, method)), expected, rtol=1e-3), (
@@ -118,7 +118,7 @@ def test_a_gradient_is_sent_with_its_learning_rate(clock: Clock, method: ob.Meth
     actual = train(model, ob.Replica(model, rendezvous=run.rendezvous(0)), exponential)
     expected = train(plain, torch.optim.SGD(plain.parameters(), 0.05), exponential)
     torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-14)
-    clock.wait_until(lambda: not run.server.machine.sessions, "the worker to leave")
+    clock.wait_until(lambda: not run.server.state.sessions, "the worker to leave")
     rates = run.trace().column("lr").tolist()
     assert math.isnan(rates[0]), "a learning rate was recorded before the script had set one"
     assert rates[1:] == pytest.approx([0.05 * 0.97**k for k in range(1, STEPS)])
@@ -147,8 +147,8 @@ def test_the_server_refuses_invalid_learning_rates(clock: Clock) -> None:
     replica = ob.Replica(model, rendezvous=run.rendezvous(0))
     for wrong in (float("nan"), -1, True, "high", [0.1, None, []]):
         with pytest.raises(ValueError, match=r"the learning rate .*: must be a number, at least 0"):
-            run.server.machine.server.set_rate(wrong)
-    assert run.server.machine.server.dial is None
+            run.server.state.mode.model.server.set_lr(wrong)
+    assert run.server.state.mode.model.server.dial is None
     replica.leave()
 
 
@@ -311,7 +311,11 @@ def test_optional_optimizers_that_contradict_the_method_are_refused() -> None:
             OptionalOptimizer(torch.optim.SGD([weight, bias], 0.02)),
             "the learning rate of ASGD follows its own schedule",
         ),
-        (ob.methods.DanaGA(), OptionalOptimizer(torch.optim.RMSprop([weight, bias])), "RMSprop is code, and a server"),
+        (
+            ob.methods.DanaGA(),
+            OptionalOptimizer(torch.optim.RMSprop([weight, bias])),
+            "RMSprop is not supported, since a server",
+        ),
         (ob.methods.DanaGA(), OptionalOptimizer(torch.optim.AdamW([weight, bias], amsgrad=True)), "amsgrad"),
     ):
         with pytest.raises(ValueError, match=message):
@@ -329,13 +333,13 @@ def test_a_replay_uses_the_learning_rate_of_each_gradient(clock: Clock, method: 
     dial = dial_of(method)
     assert dial is not None
     worker = join_server(
-        remote_server(run.rendezvous(0), PROBLEM), make_logger(run.log_lines), lambda method: with_rate(method, dial)
+        remote_server(run.rendezvous(0), PROBLEM), make_logger(run.log_lines), lambda method: with_lr(method, dial)
     )
     for k in range(12):
         if k >= 4:
             dial.value = 0.05 / k
         g, loss = PROBLEM.grad(worker.x, 0, worker.node.step)
-        worker.step(g, float(loss), Remarks(rate=dial.value if k >= 4 else None))
+        worker.step(g, float(loss), Remarks(lr=dial.value if k >= 4 else None))
     worker.leave(done=True)
     run.join()
     again = replay(run.trace(), method, PROBLEM)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
-from offbeat.core.rates import with_rule
+from offbeat.core.lr import with_rule
 from offbeat.core.server import ParameterServer
 from offbeat.core.tree import finite, leaves, rebuild
 from offbeat.runtime.protocol.config import RunConfig
@@ -131,7 +131,7 @@ def test_the_methods_that_declare_in_place_are_those_that_can_step_so() -> None:
 def test_an_optimizer_that_cannot_take_the_steps_is_refused() -> None:
     model, other = nn.Linear(3, 2), nn.Linear(3, 2)
     for method in ob.methods.ASGD(), ob.methods.BackupWorkers():
-        with pytest.raises(ValueError, match=r"RMSprop is code, .* such as LocalSGD"):
+        with pytest.raises(ValueError, match=r"RMSprop is not supported, .* such as LocalSGD"):
             ob.Replica(model, method, optimizer=torch.optim.RMSprop(model.parameters()))
     with pytest.raises(ValueError, match="the optimizer has 2 trainable parameters, of which 0 are the model's"):
         ob.Replica(model, ob.methods.LocalSGD(), optimizer=torch.optim.SGD(other.parameters(), lr=0.1))

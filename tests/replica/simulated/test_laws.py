@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 import offbeat as ob
-from offbeat.core.rates import local_rule
+from offbeat.core.lr import local_rule
 from offbeat.names import method_of
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.simulated import methods_for

@@ -121,7 +121,7 @@ def test_two_stalled_uploads_hold_a_server_up_only_if_it_lacks_memory(local, is_
     memory = (Needs.of(ob.ASGD(), problem.d, torch.float64, 0).total(3) + 100) / 1e9 if is_tight else None
     run = serve(RunConfig(ob.ASGD(), workers=3, memory=memory, transport="auto" if local else "tcp"))
     workers = [connect_worker(run.rendezvous(k), problem) for k in range(3)]
-    links, staging = [run.machine.sessions[k].link for k in range(3)], run.server.network.staging
+    links, staging = [run.state.sessions[k].link for k in range(3)], run.server.network.staging
     with run.server.lock:
         assert [staging.admit(link, problem.x0().nbytes) for link in links] == [True, True, not (local or is_tight)]
         for link in links:
@@ -257,12 +257,12 @@ def test_small_steps_add_up_for_a_weight_in_bfloat16_whose_messages_are_in_bfloa
 def test_a_coordinator_asks_for_a_model_only_when_it_needs_it(serve):
     run, model = serve(RunConfig(ob.LocalSGD(period=1), every=1e9)), net()
     with ob.Replica(model, rendezvous=run.rendezvous(0)) as replica:
-        link, first = replica.worker.machine.link, parameters_to_vector(model.parameters()).detach()
+        link, first = replica.worker.protocol.link, parameters_to_vector(model.parameters()).detach()
         before = link.sent_bytes
         train(model, replica, range(1, 6))
         assert link.sent_bytes == before
-        assert not run.server.has_model_since(run.server.network.now())
-        wait_until(lambda: train(model, replica, [6]) or not run.machine.is_collecting, "the model")
-        common = sum(t.nbytes for t in run.machine.common.tensors.values())
+        assert not run.server.persistence.refresh_model(run.server.network.now())
+        wait_until(lambda: train(model, replica, [6]) or not run.state.mode.model.is_collecting, "the model")
+        common = sum(t.nbytes for t in run.state.mode.model.common.tensors.values())
         assert link.sent_bytes - before == first.nbytes + common
         assert not torch.equal(run.server.x(), first)

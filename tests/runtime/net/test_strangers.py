@@ -15,8 +15,7 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat._base.encryption import tls_context
-from offbeat._base.token import require_secret
+from offbeat._base.security import require_secret, tls_context
 from offbeat.runtime.net import connection, sockets, strangers
 from offbeat.runtime.net.strangers import MAX_LINES, MAX_STRANGERS
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, Handshake

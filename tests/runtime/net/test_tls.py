@@ -16,7 +16,7 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat._base import encryption
+from offbeat._base import security
 from offbeat.cli.run import train
 from offbeat.runtime.net import tls
 from offbeat.runtime.net.network import ProcessNetwork
@@ -214,8 +214,8 @@ def test_sending_to_a_closed_connection_is_an_error() -> None:
 def test_a_system_without_any_of_the_suites_is_refused_at_the_start(
     far_apart: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(encryption, "CIPHERS", "UNKNOWN")
-    encryption.tls_context.cache_clear()
+    monkeypatch.setattr(security, "CIPHERS", "UNKNOWN")
+    security.tls_context.cache_clear()
     refusal = pytest.raises(ValueError, match=r"one of the suites UNKNOWN, and .* allows none: encrypt the network")
     with closing(ProcessNetwork(TOKEN, 1.0)) as network, refusal:
         network.listen("127.0.0.1", 0, Owner())

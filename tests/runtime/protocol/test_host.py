@@ -7,7 +7,7 @@ import torch
 
 import offbeat as ob
 from offbeat.host.modes import AutomaticMode
-from offbeat.parameter_server.server import ServerMachine
+from offbeat.parameter_server.server import ServerMode
 from offbeat.peers.host.coordinator import CoordinatorMode
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
@@ -15,7 +15,7 @@ from offbeat.runtime.protocol.host import FromSnapshot
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.framing import DTYPES
 from offbeat.trace import Notice, Operations
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 
 pytestmark = pytest.mark.quick
 
@@ -72,11 +72,11 @@ def test_a_restarted_host_waits_for_the_worker_that_had_not_ended_its_loop(first
     host.finish(first)
     host = restarted(host.snapshot())
     host.advance(LINGER / 2)
-    assert not host.machine.over
+    assert not host.state.over
     host.enter(last)
     host.finish(last)
-    assert host.machine.over
-    assert not host.machine.records.checks.shortfalls()
+    assert host.state.over
+    assert not host.state.records.checks.shortfalls()
 
 
 @pytest.mark.parametrize(("first", "last"), [(1, 0), (0, 1)])
@@ -84,22 +84,22 @@ def test_a_restarted_host_waits_for_all_workers_although_the_first_one_does_the_
     host = restarted(with_guest().snapshot())
     host.enter(first)
     host.finish(first)
-    assert host.machine.leases.is_exhausted
-    assert not host.machine.over
+    assert host.state.leases.is_exhausted
+    assert not host.state.over
     host.enter(last)
     host.finish(last)
-    assert host.machine.over
+    assert host.state.over
 
 
 def test_a_restarted_host_waits_for_a_launched_worker_that_its_snapshot_lacks() -> None:
     host = Invited()
-    host.machine.lifecycle.begin()  # as when worker 0 is late
+    host.state.lifecycle.begin()  # as when worker 0 is late
     host.enter(1)
     host.lease(1, 1)
     host = restarted(host.snapshot())
     host.enter(1)
     host.finish(1)
-    assert not host.machine.over
+    assert not host.state.over
 
 
 @pytest.mark.parametrize(("first", "last"), [(1, 0), (0, 1)])
@@ -107,17 +107,17 @@ def test_a_host_waits_for_a_lost_worker_whose_minibatches_are_left(first: int, l
     host = with_guest()
     host.finish(first)
     host.disconnect(last)
-    assert not host.machine.over
+    assert not host.state.over
     host.enter(last)
     host.finish(last)
-    assert host.machine.over
+    assert host.state.over
 
 
 def test_a_host_does_not_wait_for_a_lost_worker_whose_minibatches_are_used() -> None:
     host = with_guest()
     host.disconnect(1)
     host.finish(0)
-    assert host.machine.over
+    assert host.state.over
 
 
 def test_a_worker_that_stays_away_ends_the_run_after_a_while() -> None:
@@ -125,8 +125,8 @@ def test_a_worker_that_stays_away_ends_the_run_after_a_while() -> None:
     host.finish(1)
     host = restarted(host.snapshot())
     host.advance(LINGER + 1)
-    assert host.machine.over
-    assert "never used: 1" in host.machine.records.checks.shortfalls()[0].text
+    assert host.state.over
+    assert "never used: 1" in host.state.records.checks.shortfalls()[0].text
 
 
 @pytest.mark.parametrize(("has_invitation", "told"), [(False, [0]), (True, [0, 1])])
@@ -138,7 +138,7 @@ def test_a_warning_of_several_workers_is_announced_once_unless_they_may_be_guest
         host.join(worker, torch.ones(4), worker=worker, device="cpu\x1b" * 1000, warning="it has a GPU")
     notices = [entry.text for entry in host.trace if isinstance(entry, Notice)]
     assert notices == [f"worker {worker}: it has a GPU" for worker in told]
-    assert all(text.isprintable() and 0 < len(text) < 1000 for text in host.machine.records.devices.values())
+    assert all(text.isprintable() and 0 < len(text) < 1000 for text in host.state.records.devices.values())
 
 
 @pytest.mark.parametrize("named", [ob.Automatic(), ob.AddedMoves()], ids=lambda method: method.name)
@@ -176,7 +176,7 @@ def test_the_method_is_open_again_if_the_worker_that_named_a_clocked_one_sends_n
     assert type(host.state.mode) is AutomaticMode
     host.disconnect("lost")
     welcome, _ = host.expect("next", f.Welcome)
-    assert (welcome.first, welcome.method, type(host.state.mode)) == (True, repr(ob.methods.ASGD()), ServerMachine)
+    assert (welcome.first, welcome.method, type(host.state.mode)) == (True, repr(ob.methods.ASGD()), ServerMode)
 
 
 @pytest.mark.parametrize(("transport", "is_near"), [("auto", True), ("tcp", False)])

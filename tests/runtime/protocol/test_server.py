@@ -1,4 +1,4 @@
-"""`ServerMachine` with events made by hand: no sockets, and a simulated clock."""
+"""`ServerMode` with events made by hand: no sockets, and a simulated clock."""
 
 from collections import defaultdict
 from typing import Any
@@ -22,7 +22,7 @@ from offbeat.runtime.protocol.wire.events import (
     Received,
     Transmit,
 )
-from tests.support.host_machine import HostHarness, new_state
+from tests.support.host_harness import HostHarness, new_state
 
 pytestmark = pytest.mark.quick
 
@@ -121,7 +121,7 @@ def test_the_next_worker_sends_the_model_if_the_first_one_disconnects() -> None:
     assert isinstance(welcome, f.Welcome)
     assert welcome.first
     host.receive("b", f.Model(), X0.view(torch.uint8))
-    assert host.machine.running
+    assert host.state.running
 
 
 def test_a_message_is_ignored_after_its_sender_has_timed_out() -> None:
@@ -131,7 +131,7 @@ def test_a_message_is_ignored_after_its_sender_has_timed_out() -> None:
     assert host.closed == {"a"}
     assert isinstance(host.sent["a"][-1], f.Refused)
     host.receive("a", f.Push(0, 1), X0.view(torch.uint8))
-    assert torch.equal(host.machine.x(), X0)
+    assert torch.equal(host.state.mode.model.x(), X0)
 
 
 @pytest.mark.parametrize("silent", [1.0, 4.0])
@@ -228,7 +228,7 @@ def test_the_log_names_a_living_worker_that_takes_no_steps() -> None:
     """Its script hangs, or does something else. The process sends heartbeats nevertheless."""
     host = HostHarness(ob.methods.ASGD(lr=0.1), timeout=10.0, beat=1.0)
     host.join("a", X0)
-    moments = host.machine.sessions[0].moments
+    moments = host.state.sessions[0].moments
 
     def wait(seconds: int) -> list[str]:
         """Let time pass. Returns what the host logs."""
@@ -254,7 +254,7 @@ def test_the_log_names_a_living_worker_that_takes_no_steps() -> None:
 def test_a_script_does_not_hang_during_a_transfer_or_a_long_round(link: str | None) -> None:
     host = HostHarness(ob.methods.ASGD(lr=0.1), timeout=10.0, beat=1.0)
     host.join("a", X0)
-    host.machine.sessions[0].moments.extend([(-1.0, 1), (0.0, 2)])
+    host.state.sessions[0].moments.extend([(-1.0, 1), (0.0, 2)])
     host.connect("separate")
     host.send("separate", f.AwaitEnd(0, "now"))
     for second in range(1, 122):
@@ -280,7 +280,7 @@ def test_the_log_has_the_reason_why_a_worker_refuses_a_frame() -> None:
 def test_a_worker_does_not_count_as_crashed_when_its_host_stops(method: ob.Method, address: str) -> None:
     host = HostHarness(method)
     host.join("a", X0, address=address)
-    host.record(host.machine.disconnect_all())
+    host.record(host.state.disconnect_all())
     assert "a" not in host.open_links
     assert host.incidents == [(0, "joined"), (0, "left")]
     assert host.log[-1] == "worker 0 is disconnected because the host stops"

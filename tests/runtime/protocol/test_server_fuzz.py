@@ -22,7 +22,7 @@ from offbeat.runtime.protocol.wire.form import Form
 from offbeat.runtime.protocol.wire.framing import AT_ONCE, MAX_FRAME, SIZE, Decoder, PayloadPlace, checksum, encode
 from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, REFUSAL, Handshake
 from offbeat.trace import Event, Load
-from tests.support.host_machine import HostHarness, decode_frames, frame_bytes
+from tests.support.host_harness import HostHarness, decode_frames, frame_bytes
 from tests.support.hostile import EXAMPLES, corrupted_bytes, flip_bits
 from tests.support.runs import ServerThread, connect_worker
 
@@ -231,18 +231,18 @@ class Server(HostHarness):
 def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
     """Only intact gradients change it. Refused connections leave nothing behind; each refusal is counted and logged."""
     rng, server = Random(1), Server(ob.methods.DanaZero(lr=0.01))
-    refused, before, version = 0, server.tensors(), server.machine.server.version
+    refused, before, version = 0, server.tensors(), server.state.mode.model.server.version
     for k in range(ATTEMPTS):
         refused += server.send_damaged_frame(rng, k)
-        if server.machine.server.version == version:
+        if server.state.mode.model.server.version == version:
             assert all(torch.equal(a, b) for a, b in zip(server.tensors(), before, strict=True)), k
-        before, version = server.tensors(), server.machine.server.version
+        before, version = server.tensors(), server.state.mode.model.server.version
         assert all(map(finite, before))
-        assert list(server.machine.sessions) == [0]
-        assert list(server.machine.links) == list(server.open_links) == ["good"]
+        assert list(server.state.sessions) == [0]
+        assert list(server.state.links) == list(server.open_links) == ["good"]
     assert refused > ATTEMPTS / 3
     lines = [line for line in server.log if line.startswith("refused: ")]
-    assert len(lines) == refused == server.machine.records.refused
+    assert len(lines) == refused == server.state.records.refused
     server.step()
 
 
@@ -267,7 +267,7 @@ def test_damaged_frames_do_not_change_the_state_of_a_server() -> None:
 def test_an_unexpected_frame_is_refused_with_the_reason(frame: f.Frame, data: float | None, why: str) -> None:
     server = Server(ob.methods.ASGD(lr=0.01))
     server = HostHarness(ob.methods.ASGD(lr=0.01)) if isinstance(frame, f.Model) else server
-    server.machine.lifecycle.begin()
+    server.state.lifecycle.begin()
     server.join("it", X, worker=7, named=True)
     server.expect("it", f.Reply)
     server.send("it", frame, None if data is None else FORM.pack(torch.full((PROBLEM.d,), data, dtype=torch.float64)))
@@ -306,8 +306,8 @@ def test_invalid_losses_and_times_do_not_invalidate_a_gradient() -> None:
         leases = [Lease(rng.randrange(-3, 3), 0, rng.randrange(9)) for _ in range(rng.randrange(3))]
         harness.send("it", f.Progress(odd(), odd(), odd(), used=leases, failed=leases[:1], load=load, operations=[[1]]))
         harness.send("it", f.Push(step, 1, LeaseRequest(minibatches=1, handback=Handback(leases))), FORM.pack(g))
-    assert torch.equal(harness.machine.x(), x)
-    assert not harness.machine.records.refused
+    assert torch.equal(harness.state.mode.model.x(), x)
+    assert not harness.state.records.refused
     assert [entry.step for entry in harness.trace if isinstance(entry, Event)] == list(range(300))
 
 
@@ -319,14 +319,14 @@ def test_a_message_that_would_overflow_the_state_is_refused(monkeypatch: pytest.
     for worker in range(2):
         harness.join(worker, X, worker=worker)
     harness.send(0, f.Push(0, 1), huge)
-    before = harness.machine.server.state
+    before = harness.state.mode.model.server.state
     harness.send(1, f.Push(0, 1), huge)
     refusal = harness.refusal(1)
     assert refusal.code == "diverged"
     assert "worker 1, step 0: the model would no longer be finite; lower the" in refusal.reason
     assert (1, "diverged") in harness.incidents
     assert torch.equal(before.sum, FORM.unpack(huge))
-    assert all(map(finite, leaves(harness.machine.server.state)))
+    assert all(map(finite, leaves(harness.state.mode.model.server.state)))
 
 
 @pytest.mark.parametrize("method", [ob.methods.ASGD(), ob.methods.LocalSGD()], ids=["server", "peers"])
@@ -347,7 +347,7 @@ def test_the_next_worker_is_the_first_if_joining_breaks_off(stage: int, method: 
     if not stage:
         harness.send("next", hello)
     assert harness.expect("next", f.Welcome)[0].first
-    assert list(harness.machine.links) == ["next"]
+    assert list(harness.state.links) == ["next"]
 
 
 # ---------------------------------------------------------------- a whole run

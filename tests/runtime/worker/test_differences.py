@@ -57,7 +57,7 @@ def test_newcomers_and_returning_workers_catch_up_from_the_log(serve: Serve, rep
     train(first, 3)
     assert replies == [(0, 0)] * 4  # it has the first model, and its own messages
     run.cut(0)
-    wait_until(lambda: not run.machine.sessions, "the loss of the connection")
+    wait_until(lambda: not run.state.sessions, "the loss of the connection")
 
     second = connect_worker(run.rendezvous(1), PROBLEM)
     assert replies[-1] == (0, 3 * MOVE)
@@ -119,14 +119,14 @@ def test_a_host_refuses_a_malformed_message_and_goes_on(serve: Serve) -> None:
     worker = connect_worker(run.rendezvous(0), PROBLEM)
     train(worker, 1)
     x, (data, *counts) = run.x(), METHOD.push(worker.node.state)
-    report = f.Progress(losses=[1.0], compute=[0.0], waited=[0.0], rates=[None])
+    report = f.Progress(losses=[1.0], compute=[0.0], waited=[0.0], lrs=[None])
     worker.exchange.push((torch.zeros_like(data), *counts), report, LeaseRequest())
     with pytest.raises(ob.LinkLost, match="worker 0 sends a group that does not have 8 positions"):
         worker.exchange.reply()
-    assert (run.machine.server.version, int(run.machine.server.state.log.received)) == (1, 1)
+    assert (run.state.mode.model.server.version, int(run.state.mode.model.server.state.log.received)) == (1, 1)
     assert torch.equal(run.x(), x)
     train(worker, 2)
-    assert (worker.joins, run.machine.server.version) == (2, 2)
+    assert (worker.joins, run.state.mode.model.server.version) == (2, 2)
     worker.leave(False)
 
 
@@ -134,14 +134,14 @@ def test_a_host_refuses_a_malformed_message_and_goes_on(serve: Serve) -> None:
 def test_a_worker_joins_again_after_a_reply_with_wrong_lengths(serve: Serve, lengths: list[int]) -> None:
     run = start(serve)
     worker = connect_worker(run.rendezvous(0), PROBLEM)
-    send = run.machine._send
+    send = run.state.run.send
 
     def damaged(session: Any, frame: f.Frame, *payload: Any) -> None:
         if isinstance(frame, f.Reply):
-            frame.lengths, run.machine._send = lengths, send
+            frame.lengths, run.state.run.send = lengths, send
         send(session, frame, *payload)
 
-    run.machine._send = damaged
+    run.state.run.send = damaged
     train(worker, 1)
     assert worker.joins == 2
     assert torch.equal(worker.x, run.x())
@@ -168,9 +168,9 @@ def test_a_learner_trains_on_during_the_first_exchange_of_a_pass(serve: Serve) -
     run = serve(config(replace(METHOD, period=2, overlap=1, overtime=5), 100, workers=2))
     worker, silent = (connect_worker(run.rendezvous(k), PROBLEM) for k in range(2))
     for _ in range(7):  # the reply waits for the other learner
-        worker.use(worker.draw())
+        worker.book.begin(worker.draw())
         train(worker, 1)
-    assert int(run.machine.server.state.version) == 0
+    assert int(run.state.mode.model.server.state.version) == 0
     silent.leave(False)
     worker.leave(False)
 
@@ -178,9 +178,9 @@ def test_a_learner_trains_on_during_the_first_exchange_of_a_pass(serve: Serve) -
 def test_a_learner_tells_the_host_of_steps_between_its_messages(serve: Serve) -> None:
     run = serve(config(replace(METHOD, period=100), None, workers=1, beat=0.05))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
-    assert not run.machine.sessions[0].last_active
+    assert not run.state.sessions[0].last_active
     train(worker, 1)
-    wait_until(lambda: run.machine.sessions[0].last_active, "a heartbeat after the step")
+    wait_until(lambda: run.state.sessions[0].last_active, "a heartbeat after the step")
     wait_until(lambda: not worker.exchange.servers[0].host.has_stepped, "heartbeats that tell of no further step")
     worker.leave(False)
     run.stop()

@@ -154,7 +154,7 @@ def test_other_workers_learn_what_worker_0_saves_after_the_end(serve: Serve) -> 
     with ThreadPoolExecutor(1) as pool:
         learnt = pool.submit(learn)
         with first.finishing() as result:
-            wait_until(lambda: any(s.stage == "saved" for s in list(run.machine.links.values())), "worker 1 to wait")
+            wait_until(lambda: any(s.stage == "saved" for s in list(run.state.links.values())), "worker 1 to wait")
             assert not run.server.over()
             result.share("best", "that of worker 0")
         assert learnt.result(60) == "that of worker 0"
@@ -168,7 +168,7 @@ def test_a_limit_ends_the_run_within_a_pass_and_a_resumed_run_goes_beyond_it() -
     assert not leases.is_exhausted
     leases.use(0, granted)
     assert (len(granted), leases.is_exhausted, leases.unused) == (4, True, 0)
-    resumed.load(leases.state())
+    resumed.load_state_dict(leases.state_dict())
     resumed.join(0)
     rest = Dispatcher(resumed).answer(0, LeaseRequest(opening, minibatches=99)).leases
     assert [lease.minibatch for lease in rest] == list(range(4, 10))

@@ -10,8 +10,8 @@ from torch import nn
 
 import offbeat as ob
 from offbeat._base.formats import Corrupt
-from offbeat.host import host
-from offbeat.host.computations import Computations
+from offbeat.host import persistence
+from offbeat.host.host import Computations
 from offbeat.kernels import background
 from offbeat.kernels.blocks import Block, Formula
 from offbeat.kernels.vector import Vector, dense, peeked
@@ -122,7 +122,7 @@ def test_no_script_and_no_thread_that_serves_connections_runs_a_code(pair, witho
         for script in scripts:
             if script.worker.node.state.awaits:
                 script.await_reply()
-    assert run.machine.server.version >= 6
+    assert run.state.mode.model.server.version >= 6
     threads.discard(run.thread.name)  # it serves no connection, and writes the snapshot of the run's start
     assert {name for name in threads if "blocks" not in name} == {"offbeat's computations", "offbeat's unpacking"}
 
@@ -135,7 +135,7 @@ def test_a_message_that_is_served_is_not_kept_by_its_payload(pair, monkeypatch):
     payloads.clear()
     for script in scripts:
         script.step()
-    wait_until(lambda: run.machine.server.version == 2, "both messages")
+    wait_until(lambda: run.state.mode.model.server.version == 2, "both messages")
     with run.server.lock:
         assert {(len(each.parts), each.take_unpacked()) for each in payloads} == {(0, None)}
 
@@ -211,12 +211,12 @@ def test_an_exchange_that_breaks_off_leaves_no_part_of_it_in_a_model(broken, pai
 def test_a_large_snapshot_waits_for_the_start_of_a_round_but_not_for_ever(pair, monkeypatch):
     run, due = pair()[0].server, time.perf_counter()
     monkeypatch.setattr("offbeat.whole_steps.host.JUST_NOW", -1.0)
-    assert run._is_time_to_save(due), "it is small"
-    monkeypatch.setattr(host, "BRIEF", 0.0)
-    assert not run._is_time_to_save(time.perf_counter())
-    assert run._is_time_to_save(due - host.SHORTEST)
+    assert run.persistence._is_time_to_save(due), "it is small"
+    monkeypatch.setattr(persistence, "BRIEF", 0.0)
+    assert not run.persistence._is_time_to_save(time.perf_counter())
+    assert run.persistence._is_time_to_save(due - persistence.SHORTEST)
     monkeypatch.setattr("offbeat.whole_steps.host.JUST_NOW", math.inf)
-    assert run._is_time_to_save(time.perf_counter())
+    assert run.persistence._is_time_to_save(time.perf_counter())
 
 
 def test_scalars_and_short_vectors_arrive_before_long_ones():

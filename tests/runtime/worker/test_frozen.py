@@ -26,7 +26,7 @@ from offbeat.tensors.description import StateAccount, StateEntry, TensorChange
 from offbeat.tensors.digests import WORDS, digest, digest_and_sum
 from offbeat.tensors.model_state import ModelState
 from offbeat.tensors.tensor_bytes import PART, as_bytes, parts
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 from tests.support.hostile import FakeNetwork
 from tests.support.runs import ServerThread, wait_until
 
@@ -138,7 +138,7 @@ class HostState:
 
     @property
     def state(self) -> ModelState:
-        return self.network.host.machine.model_state
+        return self.network.host.state.model_state
 
     def join(self, model: nn.Module, buffers: bool = True) -> FrozenState:
         shared, host = FrozenState(model, buffers), HostLink(self.network, "10.0.0.1:1", "the server")
@@ -214,7 +214,7 @@ def test_state_that_was_not_requested_is_refused(frames: list[f.StateTensor], wh
     for frame in frames:
         harness.send("it", frame, torch.zeros(1 if frame.offset else PART, dtype=torch.uint8))
     assert why in harness.refusal("it").reason
-    assert list(harness.machine.model_state.changed) == ["mask"]
+    assert list(harness.state.model_state.changed) == ["mask"]
 
 
 def test_a_first_worker_whose_state_does_not_match_its_digest_is_refused() -> None:
@@ -242,7 +242,7 @@ def test_an_invalid_account_of_the_state_is_ignored(account: StateAccount) -> No
     assert not account.valid
     harness = HostHarness(SERVER)
     assert harness.join("it", torch.zeros(20), state=account).requested == []
-    assert harness.machine.model_state.entries == ()
+    assert harness.state.model_state.entries == ()
 
 
 # quantized and offloaded tensors
@@ -302,7 +302,7 @@ def test_a_worker_may_offload_what_others_keep(order: tuple[bool, ...]) -> None:
     kept = [model for model in models if not model.features.weight.is_meta]
     assert len(kept) == 2
     assert torch.equal(kept[1].features.weight, kept[0].features.weight)
-    assert torch.equal(host.state.state_dict({})["features.weight"], kept[0].features.weight)
+    assert torch.equal(host.state.module_state_dict({})["features.weight"], kept[0].features.weight)
     assert all(torch.equal(model.order, models[0].order) for model in models)
 
 
@@ -311,9 +311,9 @@ def test_a_run_that_was_stored_without_its_offloaded_tensors_goes_on() -> None:
     host, earlier = HostState(), Net(1)
     earlier.features = nn.Identity()
     host.join(earlier)
-    host.network.host.machine.transfers.model_state = ModelState.restored(host.state.content())
+    host.network.host.state.run.model_state = ModelState.from_state_dict(host.state.state_dict())
     host.join(offloaded(1))
-    assert torch.equal(host.state.state_dict({})["order"], earlier.order)
+    assert torch.equal(host.state.module_state_dict({})["order"], earlier.order)
 
 
 # what a script changes
@@ -370,7 +370,7 @@ def test_a_worker_that_is_done_finds_a_single_changed_number() -> None:
 def leave_with(harness: HostHarness, worker: int, steps: int, done: bool, value: float) -> None:
     """Let a worker that has joined take ``steps``, and leave with this ``value`` in its buffer."""
     for _ in range(steps):
-        harness.send(worker, f.Push(harness.machine.records.steps.get(worker, 0), 1), as_bytes(torch.zeros(2)))
+        harness.send(worker, f.Push(harness.state.records.steps.get(worker, 0), 1), as_bytes(torch.zeros(2)))
     harness.send(worker, f.StateTensor(0, TensorChange(ONE.entries[0], ["a"], done)), as_bytes(torch.tensor([value])))
     harness.send(worker, f.Leaving(done))
 
@@ -396,8 +396,8 @@ def test_the_result_has_the_last_version_unless_that_has_seen_few_steps(
         harness.send(1, f.Hello("another process", 2, 0, 1, state=ONE))
     leave_with(harness, 0, 10, first_is_done, 1.0)
     leave_with(harness, 1, steps, True, 2.0)
-    assert 1 in harness.machine.finished
-    assert harness.machine.model_state.state_dict({})["a"].item() == kept
+    assert 1 in harness.state.lifecycle.finished
+    assert harness.state.model_state.module_state_dict({})["a"].item() == kept
 
 
 @pytest.mark.parametrize("value", [3.0, math.nan])
@@ -412,7 +412,7 @@ def test_a_newcomer_goes_on_with_what_a_worker_has_left_unless_that_has_diverged
 def test_the_buffers_in_a_snapshot_of_format_3_are_kept() -> None:
     state = ModelState(ONE, {0: as_bytes(torch.zeros(1))})
     state.restore_changes({"changed": unnumbered.changed_buffers({0: as_bytes(torch.ones(1))}, ONE.entries)})
-    assert state.state_dict({})["a"].item() == 1
+    assert state.module_state_dict({})["a"].item() == 1
 
 
 # runs in this process

@@ -8,9 +8,9 @@ import torch
 from offbeat.core.tiles import Bits
 from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
-from offbeat.runtime.protocol.wire.frames import MovePiece
+from offbeat.runtime.protocol.wire.frames import WeightDeltaPiece
 from offbeat.shared_steps import buckets
-from offbeat.shared_steps.codings import PackerPair
+from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.worker import engine
 from offbeat.shared_steps.worker.helping import HelperEngine
 from offbeat.shared_steps.worker.placement import Placement
@@ -30,7 +30,7 @@ def test_a_dense_move_replaces_one_that_the_host_has_left_incomplete(monkeypatch
         if k == job_comes_after:
             helping.begin(HelperJob(1, Lease(0, 0, 0), 1, [0], version=2), weights)
         helping.take_piece(
-            MovePiece(version, bucket, Bits.DENSE, 0.0), torch.full((4,), 1.0 * version).view(torch.uint8), 0
+            WeightDeltaPiece(version, bucket, Bits.DENSE, 0.0), torch.full((4,), 1.0 * version).view(torch.uint8), 0
         )
     assert helping.version == 2
     assert torch.cat(weights).tolist() == [2] * 12

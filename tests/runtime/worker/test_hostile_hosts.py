@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
-from offbeat.core.method import ServerMethod
 from offbeat.entry import enter
 from offbeat.model.layout import ParameterEntry
 from offbeat.names import read
@@ -29,7 +28,7 @@ from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import MAX_QUEUED, HostLink
 from offbeat.tensors.description import ModelDescription
 from tests.support.cases import matrix_pairs
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
 from tests.support.runs import make_logger
 
@@ -63,7 +62,7 @@ def run_worker(network: Any, method: ob.Method) -> Driver:
     for _ in range(4):
         lease = driver.draw()
         if lease is not None:
-            driver.use(lease)
+            driver.book.begin(lease)
         driver.step(torch.full((5,), 0.1, dtype=torch.float64), 1.0)
     driver.ask(AskEpoch())
     driver.master()
@@ -149,11 +148,11 @@ PLANTED = [("../planted.py", "from the host")]
 @pytest.mark.parametrize("change", [{"code": PLANTED}, {"dtypes": ["os.system"]}, {"library": "../x"}, {"other": 1}])
 def test_a_description_from_a_snapshot_is_checked_like_one_from_a_worker(change: dict[str, Any]) -> None:
     """A guest's copy of the run has whatever its host has sent. After a takeover, the next worker describes the model."""
-    old, new = (Admission(RunConfig(METHODS["server"]), read, ServerMethod) for _ in range(2))
+    old, new = (Admission(RunConfig(METHODS["server"]), read) for _ in range(2))
     hello = f.Hello("it", 5, 1, layout=[ParameterEntry("w", (5,))], description=ModelDescription(["torch.float32"]))
     old.agree(hello)
-    content = old.content() | {"seed": 0}
-    new.resume(content | {"description": content["description"] | change}, "the copy")
+    content = old.state_dict()
+    new.load_state_dict(content | {"description": content["description"] | change}, "the copy")
     assert new.description == ModelDescription()
     new.agree(hello)
     assert new.description == hello.description

@@ -13,11 +13,10 @@ from torch import nn
 import offbeat as ob
 from offbeat._base.formats import Corrupt
 from offbeat.cli.run import train
-from offbeat.core.method import ServerMethod
 from offbeat.entry import enter, join_server
 from offbeat.host.host import Host
 from offbeat.names import read
-from offbeat.parameter_server.server import ServerMachine
+from offbeat.parameter_server.server import ServerMode
 from offbeat.runtime.net.network import ProcessNetwork
 from offbeat.runtime.protocol.hosting.admission import Admission
 from offbeat.runtime.protocol.wire.frames import Hello
@@ -47,7 +46,7 @@ def test_a_worker_of_another_run_is_refused(serve: Serve) -> None:
         lambda: connect_worker(replace(run.rendezvous(1), servers=(run.address, run.address)), PROBLEM)
     )
     assert "this server has shard (0, 1), and the worker requests (0, 2)" in text
-    assert run.machine.records.refused == 4
+    assert run.state.records.refused == 4
     train(good, PROBLEM)
     wait_for_end(run)
     assert len(run.trace()) == 20
@@ -61,7 +60,7 @@ def test_a_run_needs_a_method(serve: Serve) -> None:
         lambda: join_server(remote_server(run.rendezvous(), PROBLEM, "DanaZeor()"), make_logger())
     )
     replica = ob.Replica(net(), SGD, rendezvous=run.rendezvous())  # the refused workers have not set the method
-    assert run.machine.admission.method == SGD
+    assert run.state.admission.method == SGD
     replica.leave()
     wait_for_end(run)
 
@@ -74,7 +73,7 @@ def test_a_first_model_that_is_not_finite_is_refused(serve: Serve) -> None:
     assert "the worker's model is not finite" in error_message(lambda: ob.Replica(model, rendezvous=run.rendezvous()))
     ob.Replica(net(), rendezvous=run.rendezvous()).leave()
     wait_for_end(run)
-    assert run.machine.records.refused == 1
+    assert run.state.records.refused == 1
 
 
 class Counting(ob.methods.ASGD):
@@ -132,7 +131,7 @@ def test_a_worker_with_a_wrong_token_cannot_connect(serve: Serve, token: str) ->
     run = serve(config(SGD, None))
     text = error_message(lambda: connect_worker(run.rendezvous(token=token), PROBLEM), PermissionError)
     assert f"{run.address} refuses the token: set OFFBEAT_TOKEN to the same secret at both ends" in text
-    assert not run.machine.sessions
+    assert not run.state.sessions
     wait_until(lambda: run.log_lines, "the log line of the server")
     assert run.log_lines[0].endswith("does not know the token: the connection is closed")
 
@@ -198,9 +197,9 @@ def test_a_worker_gives_up_after_incarnations_without_an_accepted_message(
     monkeypatch.setattr("offbeat.runtime.worker.driver.MAX_FAILURES", 3)
     run = serve(config(ob.methods.ASGD(), None))
     worker = connect_worker(run.rendezvous(0), PROBLEM)
-    on_push, pushes = ServerMachine._on_push, [0]
+    on_push, pushes = ServerMode._on_push, [0]
 
-    def accept_one_in_three(self: ServerMachine, *args: Any) -> None:
+    def accept_one_in_three(self: ServerMode, *args: Any) -> None:
         pushes[0] += 1
         if pushes[0] % 3:
             raise Corrupt("refused by this test")
@@ -213,10 +212,10 @@ def test_a_worker_gives_up_after_incarnations_without_an_accepted_message(
         g, loss = PROBLEM.grad(worker.x, 0, worker.node.step)
         worker.step(g, float(loss))
 
-    monkeypatch.setattr(ServerMachine, "_on_push", accept_one_in_three)
+    monkeypatch.setattr(ServerMode, "_on_push", accept_one_in_three)
     while pushes[0] < 12:
         step()
-    monkeypatch.setattr(ServerMachine, "_on_push", accept_none)
+    monkeypatch.setattr(ServerMode, "_on_push", accept_none)
     joins = worker.joins
     text = error_message(lambda: [step() for _ in range(12)], ob.LinkLost)
     assert "has closed the connection: refused by this test" in text
@@ -278,7 +277,7 @@ def test_the_error_for_a_port_in_use_names_its_address(serve: Serve, tmp_path: P
 
 
 def test_more_servers_than_parameters_are_refused() -> None:
-    admission = Admission(config(SGD, shard=(6, 12)), read, ServerMethod)
+    admission = Admission(config(SGD, shard=(6, 12)), read)
     text = error_message(lambda: admission.agree(Hello("it", 11, 0, shard=(6, 12), whole=True)))
     assert text.startswith("12 servers are too many for the worker's model: it exchanges 11 parameters at a time")
 

@@ -8,8 +8,7 @@ import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.storage.migrations import unnumbered
-from offbeat.tensors.digests import digest
-from offbeat.tensors.likeness import are_alike, likeness
+from offbeat.tensors.digests import are_alike, digest, likeness
 from offbeat.tensors.model_state import ModelState, shaped
 from offbeat.tensors.tensor_bytes import as_bytes
 
@@ -72,14 +71,14 @@ def test_a_worker_keeps_its_own_rounding_and_one_with_another_base_is_refused(cl
         join(1, net(torch.float16, seed=1))
     join(1, model := net(torch.float16))
     assert torch.equal(model.base.weight, weights().half())
-    assert {entry.dtype for entry in run.machine.model_state.entries} == {"torch.bfloat16"}
+    assert {entry.dtype for entry in run.state.model_state.entries} == {"torch.bfloat16"}
 
 
 def test_a_run_of_an_earlier_release_learns_the_likenesses_from_its_main_worker():
     main, guest = (FrozenState(net(dtype)).account() for dtype in reversed(HALVES))
-    content = ModelState(main).content()
+    content = ModelState(main).state_dict()
     del content["likenesses"]
-    state = ModelState.restored(unnumbered.model_state(content, digest))
+    state = ModelState.from_state_dict(unnumbered.model_state(content, digest))
     with pytest.raises(ValueError, match="cannot be compared with the run's, of bfloat16"):
         state.compare(guest)
     assert state.compare(main) == state.compare(guest) == []

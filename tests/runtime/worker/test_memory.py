@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat._base.cpus import memory
+from offbeat._base.machine import memory
 from offbeat.kernels.home import Home
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.loaders import Serve, run_config
@@ -22,7 +22,7 @@ def test_a_worker_refuses_a_run_that_does_not_fit_with_the_figure_and_the_cures(
     with pytest.raises(ValueError, match=f"needs at least 5{copies}0 MB .* and has 5{copies - 1}9 MB") as refusal:
         ob.Replica(model, rendezvous=run.rendezvous(0))
     assert all(cure in str(refusal.value) for cure in (".wslconfig", "LoRA", "LocalSGD", "OFFBEAT_MEMORY"))
-    assert not run.machine.running
+    assert not run.state.running
     ob.Replica(model, rendezvous=run.rendezvous(0, memory=(501 + 10 * copies) / 1000)).leave()
 
 
@@ -34,7 +34,7 @@ def test_a_mac_counts_the_memory_of_its_gpu_with_gradients_and_optimizer_state(
 ) -> None:
     """The model has 10 MB, and the script 500 MB beside those of the GPU."""
     monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", lambda: 500e6)
-    monkeypatch.setattr("offbeat.runtime.worker.own_model.OwnModel.device", torch.device("mps", 0))
+    monkeypatch.setattr("offbeat.runtime.worker.joining.OwnModel.device", torch.device("mps", 0))
     monkeypatch.setattr(torch.mps, "driver_allocated_memory", lambda: allocated * 10**6)
     run, model = serve(run_config(ob.Automatic(), workers=1)), nn.Linear(2500, 1000)
     optimizer = getattr(torch.optim, kind)([{"params": [model.weight]}, {"params": [model.bias], "lr": 0.1}], 0.01)

@@ -16,8 +16,7 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, TensorDataset
 
 import offbeat as ob
-from offbeat.core.server import ParameterServer
-from offbeat.core.shards import for_share
+from offbeat.core.server import ParameterServer, for_share
 from offbeat.core.tree import leaves
 from tests import ROOT
 from tests.support.cases import matrix_except

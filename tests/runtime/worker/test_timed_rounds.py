@@ -51,7 +51,7 @@ def test_a_late_peer_is_left_out_and_goes_on_and_the_run_is_replayed(start_run: 
         take_steps(driver, 1)
         run.log_lines.clear()
         missed = driver.node.step
-        wait_until(lambda: run.host.machine.last_round >= missed + 3, "the other peers go on")
+        wait_until(lambda: run.host.state.mode.model.last_round >= missed + 3, "the other peers go on")
         take_steps(driver, 1)
         assert driver.node.step > missed + 3
         take_rounds(driver, 2)
@@ -84,7 +84,7 @@ def test_a_peer_that_is_late_until_the_other_has_ended_does_not_bring_back_its_o
         driver.leave(True)
 
     def slow(driver: Driver) -> None:
-        wait_until(lambda: 0 in run.host.machine.finished, "the other peer ends")
+        wait_until(lambda: 0 in run.host.state.lifecycle.finished, "the other peer ends")
         if steps:
             take_steps(driver, 1)
             assert torch.equal(driver.x, finals[0])

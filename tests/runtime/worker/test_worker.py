@@ -53,7 +53,7 @@ def test_a_replay_of_the_trace_gives_the_model_of_the_run(
     assert replayed.trace.column("lag").tolist() == trace.column("lag").tolist()
     assert Counter(trace.column("worker").tolist()) == dict.fromkeys(range(3), 16)
     assert trace.column("lag").max() > 0
-    assert run.machine.records.refused == 0
+    assert run.state.records.refused == 0
 
 
 @pytest.mark.parametrize(
@@ -209,15 +209,15 @@ def test_a_run_takes_exactly_the_requested_number_of_gradients(serve: Serve) -> 
     exchange = remote_server(run.rendezvous(0), PROBLEM)
     worker = join_server(exchange, make_logger(run.log_lines))
     for _ in range(3):
-        worker.use(worker.draw())
+        worker.book.begin(worker.draw())
         worker.step(PROBLEM.grad(worker.x, 0, worker.node.step)[0], 0.0)
     assert worker.draw().lease.minibatch == 3
     kill(exchange)
-    wait_until(lambda: not run.machine.sessions, "the end of its incarnation")
+    wait_until(lambda: not run.state.sessions, "the end of its incarnation")
     run_workers([run.rendezvous(i) for i in range(3)], PROBLEM, SPEEDS)
     wait_for_end(run)
     trace = run.trace()
-    assert (len(trace), run.machine.leases.used, run.machine.leases.passes[TASK.key].next) == (50, 50, 50)
+    assert (len(trace), run.state.leases.used, run.state.leases.passes[TASK.key].next) == (50, 50, 50)
     assert [i.lost for i in trace.incidents if i.what == "crashed"] == [1]
     steps = [event.step for event in trace if event.worker == 0]
     assert steps == list(range(len(steps)))
@@ -230,12 +230,12 @@ def test_a_crash_in_a_timed_round_loses_more_than_one_gradient(serve: Serve) -> 
     exchange = remote_server(run.rendezvous(0), PROBLEM)
     worker = join_server(exchange, make_logger(run.log_lines))
     while exchange.pushed < 3:
-        worker.use(worker.draw())
+        worker.book.begin(worker.draw())
         worker.step(PROBLEM.grad(worker.x, 0, worker.node.step)[0], 0.0)
     for _ in range(3):
-        worker.use(worker.draw())
+        worker.book.begin(worker.draw())
     kill(exchange)
-    wait_until(lambda: not run.machine.sessions, "the end of its incarnation")
+    wait_until(lambda: not run.state.sessions, "the end of its incarnation")
     wait_until(lambda: any(i.what == "crashed" for i in run.trace().incidents), "the crash in the trace")
     assert 3 <= run.trace().incidents[-1].lost <= exchange.pushed
 
@@ -245,7 +245,7 @@ def test_a_run_without_a_gradient_limit_ends_with_the_workers_loops(serve: Serve
     run = serve(config(SGD, None, workers=2))
     for worker, done in ((0, True), (0, False), (1, False)):
         connect_worker(run.rendezvous(worker), PROBLEM).leave(done=done)
-        wait_until(lambda: not run.machine.sessions, "the end of its incarnation")
+        wait_until(lambda: not run.state.sessions, "the end of its incarnation")
         assert not run.server.over()
     connect_worker(run.rendezvous(1), PROBLEM).leave(done=True)
     run.join()
@@ -264,12 +264,12 @@ def test_workers_without_a_number_get_different_ones(serve: Serve) -> None:
     lost = next(worker for worker in workers if worker.terms.worker == 3)
     assert isinstance(lost.exchange, RemoteServer)
     lost.exchange._disconnect()
-    wait_until(lambda: 3 not in run.machine.sessions, "the end of its incarnation")
+    wait_until(lambda: 3 not in run.state.sessions, "the end of its incarnation")
     successor = connect_worker(run.rendezvous(), PROBLEM)
     assert successor.terms.worker == 3
     lost._begin_incarnation(lost.exchange.join())
     assert lost.terms.worker == 8
-    assert run.machine.sessions[3].process == successor.exchange.applicant.process  # type: ignore[attr-defined]
+    assert run.state.sessions[3].process == successor.exchange.applicant.process  # type: ignore[attr-defined]
     for worker in (*workers, successor):
         worker.leave(done=True)
     wait_for_end(run)
@@ -281,10 +281,10 @@ def test_a_restarted_process_keeps_the_number_that_its_launcher_gave(serve: Serv
     run = serve(config(SGD, None, workers=1))
     previous = connect_worker(run.rendezvous(5), PROBLEM)
     previous.exchange.servers[0].host.deadline = math.inf  # type: ignore[attr-defined]
-    first_incarnation = run.machine.sessions[5].incarnation
+    first_incarnation = run.state.sessions[5].incarnation
     restarted = connect_worker(run.rendezvous(5), PROBLEM)
     assert [worker.terms.worker for worker in (previous, restarted)] == [5, 5]
-    assert first_incarnation < run.machine.sessions[5].incarnation
+    assert first_incarnation < run.state.sessions[5].incarnation
     restarted.leave(done=True)
     wait_for_end(run)
     kill(previous.exchange)  # type: ignore[arg-type]

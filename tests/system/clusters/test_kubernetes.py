@@ -35,7 +35,7 @@ replica = ob.Replica(model, ob.methods.DanaZero(0.01))
 for _ in replica.epochs(3):
     for x in replica.shard(data):
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
-        Gate().wait(replica.id, stopped=replica._guard.terminating)
+        Gate().wait(replica.id, stopped=replica._manager.guard.terminating)
         replica.step()
 """
 

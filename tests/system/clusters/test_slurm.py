@@ -65,7 +65,7 @@ RESTART = "StartTime=now+2"
 
 
 GATE = Gate()
-HELD = "Gate().wait(replica.id, stopped=replica._guard.terminating)"
+HELD = "Gate().wait(replica.id, stopped=replica._manager.guard.terminating)"
 """Holds a worker until `GATE` allows its step, or until SLURM sends SIGTERM."""
 
 

@@ -27,7 +27,7 @@ print(f"worker {replica.id} is process {os.getpid()}", flush=True)
 for _ in replica.epochs(6):
     for x in replica.shard(data):
         (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
-        Gate().wait(replica.id, stopped=replica._guard.terminating)
+        Gate().wait(replica.id, stopped=replica._manager.guard.terminating)
         replica.step()
 print(f"worker {replica.id} has seen the end", flush=True)
 """

@@ -86,7 +86,7 @@ def ported(d: Draw, seed: int = 0) -> Outcome:
             host = _on_virtual_clock(d, config, clock, checkpoint, outcome)
         if not outcome.errors:
             outcome.result = {name: t.double() for name, t in torch.load(folder / "model.pt").items()}
-            outcome.stepless = host.machine.leases.stepless
+            outcome.stepless = host.state.leases.passes.stepless()
     return outcome
 
 
@@ -159,7 +159,7 @@ def _unexpected(d: Draw, outcome: Outcome, error: Exception) -> str:
     """The error as a text, unless the documents say that this script is refused with it."""
     steps = KINDS[d.kind].steps
     at_once = {
-        "is code, and a server takes only the settings": steps == "server" and d.optimizer not in SERVED,
+        "is not supported, since a server takes only the settings": steps == "server" and d.optimizer not in SERVED,
         "evaluates the loss several times": steps == "mean" and d.optimizer == "LBFGS",
         "Load or initialise weights before": steps == "mean" and d.loads == "after the replica",
         "needs (step|the gradients)": steps != "worker" and d.stepping == "by itself",

@@ -10,7 +10,7 @@ import torch
 
 import offbeat as ob
 from offbeat.kernels.vector import dense
-from offbeat.methods.added_moves import leaving
+from offbeat.methods.added_moves import messages as flushing
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.runtime.worker.driver import Driver
 from offbeat.trace import Incident
@@ -43,23 +43,23 @@ class AccountedRun(Run):
         self.world.link_class = ByteLink if self.in_blocks or rng.random() < 0.2 else Link
         self.chunk_failures = rng.choice([0, 1, 2, 3]) * self.in_blocks
         self.edits, self.evaluations = rng.choice([0.0, 0.0, 0.1]), rng.choice([0.0, 0.1])  # the chance in each step
-        self.cheap_seconds = rng.choice([-1e9, leaving.CHEAP_SECONDS])  # as on a slow link, or as it is
+        self.cheap_seconds = rng.choice([-1e9, flushing.CHEAP_SECONDS])  # as on a slow link, or as it is
         self.cards = Random(f"{self.seed}, cards")
         self.bad_card, self.garbage = self.workers - 1, self.cards.choice([0, 0, 1, 1, 9])  # updates that are to come
         self.steps: dict[tuple[int, int], Step] = {}
 
     def play(self) -> list[str]:
-        link = mock.patch.multiple(leaving, CHEAP_SECONDS=self.cheap_seconds, CHEAP_SHARE=min(0, self.cheap_seconds))
+        link = mock.patch.multiple(flushing, CHEAP_SECONDS=self.cheap_seconds, CHEAP_SHARE=min(0, self.cheap_seconds))
         with link, small_blocks(STRIDE) if self.in_blocks else nullcontext():
             self._play()
-            if self.host.machine.over:
-                x, messages = dense(self.host.machine.x()), messages_of(self.host.entries, self.is_lossy)
+            if self.host.state.over:
+                x, messages = dense(self.host.state.mode.model.x()), messages_of(self.host.entries, self.is_lossy)
                 for length in self.taken_over:  # a copy lacks what a codec had held back at the host, too
                     for message in messages[: len(messages_of(self.host.entries[:length], False))]:
                         message.is_cut = True
                 self.audit = Audit(x, messages, self.steps, self.moving, self.is_lossy)
                 self.violations += self.audit.violations()
-                if (counted := len(self.audit.counted)) != (used := self.host.machine.leases.used):
+                if (counted := len(self.audit.counted)) != (used := self.host.state.leases.used):
                     self.violations.append(f"the trace has {counted} minibatches, and {used} count as used")
         return self.violations
 
@@ -86,7 +86,7 @@ class AccountedRun(Run):
         if self.habits.random() < self.edits and driver.accept_edit(driver.x + move, driver.x):
             self.steps[key], move = Step(1.0, True), 0 * move
         else:
-            self.steps[key] = Step(tempo.rate)
+            self.steps[key] = Step(tempo.lr_factor)
         driver.step(-move + self._garbage(driver.terms.worker), loss_of(minibatch))
         if self.habits.random() < self.evaluations:
             driver.master()

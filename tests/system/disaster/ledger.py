@@ -16,8 +16,8 @@ from unittest.mock import patch
 import torch
 
 from offbeat.core.tree import leaves
-from offbeat.peers.protocol.machine import PeerMachine
 from offbeat.peers.protocol.mailbox import Mailbox
+from offbeat.peers.protocol.peer import PeerProtocol, Uplink
 from offbeat.peers.protocol.reduce import Reducer
 from offbeat.runtime.protocol.wire import frames as f
 
@@ -29,7 +29,7 @@ class Ledger:
     """Checks the sum of the peers' weights, for push-sum and GoSGD."""
 
     def __init__(self) -> None:
-        self.machines: list[PeerMachine] = []  # of all incarnations of all peers
+        self.machines: list[PeerProtocol] = []  # of all incarnations of all peers
         self.founders, self.created = 0, 0.0
         self.sent: dict[MessageId, tuple[type[f.Frame], float]] = {}  # kind and weight of each message
         self.taken: dict[MessageId, int] = {}  # the number of incarnations that have taken a message
@@ -50,7 +50,7 @@ class Ledger:
         expected = self.founders + self.created
         return "" if abs(total - expected) < 1e-9 else f"the sum of all weights is {total}, but {expected} is expected"
 
-    def _final_weight(self, machine: PeerMachine) -> float:
+    def _final_weight(self, machine: PeerProtocol) -> float:
         weights = [entry.message[1] for entry in machine.mailbox.inbox]
         if machine.mailbox.has_begun:
             weights.append(machine.node.state.weight)
@@ -61,7 +61,7 @@ class Ledger:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """While this is active, record what all peers send and take."""
-        init, log_operation = PeerMachine.__init__, PeerMachine._log_operation
+        init, log_operation = PeerProtocol.__init__, Uplink.log_operation
         deliver, on_numbered_frame = Mailbox._deliver, Mailbox._on_numbered_frame
         take_back, send_first_state = Mailbox.take_back, Mailbox.send_first_state
 
@@ -97,9 +97,9 @@ class Ledger:
                 sent = self.sent[mailbox.worker, mailbox.incarnation, mailbox.delivery.number][1]
                 self.created += float(mailbox.node.state.weight) + sent - before
 
-        def new_log_operation(machine: Any, *operation: Any) -> None:
+        def new_log_operation(uplink: Any, *operation: Any) -> None:
             self.founders += operation[0] == "begin"
-            log_operation(machine, *operation)
+            log_operation(uplink, *operation)
 
         of_mailbox = {
             "_deliver": new_deliver,
@@ -108,7 +108,8 @@ class Ledger:
             "send_first_state": new_send_first_state,
         }
         with (
-            patch.multiple(PeerMachine, __init__=new_init, _log_operation=new_log_operation),
+            patch.multiple(PeerProtocol, __init__=new_init),
+            patch.object(Uplink, "log_operation", new_log_operation),
             patch.multiple(Mailbox, **of_mailbox),
         ):
             yield

@@ -36,7 +36,7 @@ from offbeat.runtime.worker.driver import Driver
 from offbeat.runtime.worker.lease_book import Stage, Ticket
 from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.trace import Event
-from tests.support.host_machine import new_state
+from tests.support.host_harness import new_state
 from tests.support.world import Process, World
 
 from .ledger import Averages, Ledger
@@ -402,10 +402,10 @@ class Run:
         driver = enter(rendezvous, self._x0(), self.method, {}, read, self.logger, stopped, adapt, copy=kept)  # type: ignore[arg-type]
         compilation = self.compilation if worker == 1 else 0.0
         for ticket in self._minibatches(driver, process):
-            if stopped() and driver.free:
+            if stopped() and driver.request.free:
                 driver.book.move([ticket], Stage.VOID)
                 break
-            driver.use(ticket)
+            driver.book.begin(ticket)
             process.sleep(pace * self.rng.uniform(0.5, 1.5) + compilation)
             compilation = 0.0
             self._step(driver, process, ticket.lease)

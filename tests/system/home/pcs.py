@@ -176,9 +176,9 @@ class Launcher:
     def _report(self, now: bool = False) -> None:
         """As the server's process: once a second, and when a worker has joined or left."""
         host, (last, members), made = self.host, self._reported, self.home.world.now
-        if not now and made < last + 1 and members == sorted(host.machine.sessions):
+        if not now and made < last + 1 and members == sorted(host.state.sessions):
             return
-        status, self._reported = host.status(), (made, sorted(host.machine.sessions))
+        status, self._reported = host.status(), (made, sorted(host.state.sessions))
         machines = [{"first": pc.number, "workers": 1, "present": pc.is_running} for pc in self.home.pcs]
         self.tell(e.ServerStatus.of(status | {"made": made, "machines": machines}))
         for name, _, text in status["notices"]:
@@ -241,7 +241,7 @@ class Home:
     def host(self) -> Host | None:
         """The host, while it has a run."""
         launcher = self.launcher
-        is_running = launcher and launcher.host and launcher.server.alive and launcher.host.machine.running
+        is_running = launcher and launcher.host and launcher.server.alive and launcher.host.state.running
         return launcher.host if is_running else None
 
     @property
@@ -252,14 +252,14 @@ class Home:
         """Update `PC.followed`."""
         host, now = self.host, self.world.now
         for pc in self.guests:
-            if host is None or (pc.number or len(self.pcs)) not in host.machine.sessions:
+            if host is None or (pc.number or len(self.pcs)) not in host.state.sessions:
                 pc.absent_at = now
             elif now > pc.absent_at + LONGEST_STEP:
-                pc.followed = host.machine.gradients
+                pc.followed = host.state.gradients
 
     def progress(self) -> int:
         """The steps in the run's model; -1 without a host."""
-        return -1 if self.host is None else len(marks_of(self.host.machine.x()) | self.given_up)
+        return -1 if self.host is None else len(marks_of(self.host.state.mode.model.x()) | self.given_up)
 
     def launch(self, pc: PC, resume: bool = False) -> None:
         if self.launcher is not None:

@@ -220,7 +220,7 @@ class Play:
 
     def _rollback(self, pc: PC) -> None:
         if self.home.host is not None:
-            self.home.host.machine._retreat("the loss has leapt")
+            self.home.host.state.run.request_rollback("the loss has leapt")
 
     def _host_crash(self, pc: PC) -> None:
         self.home.launcher.server.kill()

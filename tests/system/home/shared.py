@@ -18,10 +18,10 @@ from torch import nn
 
 import offbeat as ob
 from offbeat._base.switches import Wish
-from offbeat.host.host import NONE_COPIED
+from offbeat.host.recovery import NONE_COPIED
 from offbeat.runtime.protocol.accounts.jobs import AuditResult
 from offbeat.runtime.protocol.wire.frames import ExtendJob, Frame, JobClaim
-from offbeat.shared_steps.script.probe import AuditProbe
+from offbeat.shared_steps.script.auditing import AuditProbe
 from tests.support.world import ByteLink, Link, World
 
 from . import oracle

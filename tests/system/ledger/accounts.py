@@ -13,8 +13,8 @@ ORIGIN = 1.5
 IN_BLOCKS = {
     "offbeat.kernels.blocks.BLOCK": STRIDE,
     "offbeat.kernels.blocks.LARGE": STRIDE,
-    "offbeat.model.witness.WHOLE": 0,
-    "offbeat.model.witness.SAMPLE": SIZE // 3,
+    "offbeat.model.vitals.WHOLE": 0,
+    "offbeat.model.vitals.SAMPLE": SIZE // 3,
 }
 """Makes the model a large one: it has a block for each copy of a weight, and only a sample of it is read after a step."""
 

@@ -46,7 +46,7 @@ def _keep_running(plan: Plan, worker: int, folder: Path, run: ServerThread) -> N
         stops: list[threading.Thread] = []
 
         def stop(replica: ob.Replica, stops: list[threading.Thread] = stops) -> None:
-            stops.append(threading.Thread(target=_process._leave, args=(replica._guard, 0.0)))
+            stops.append(threading.Thread(target=_process._leave, args=(replica._manager.guard, 0.0)))
             stops[-1].start()
 
         try:
@@ -60,5 +60,5 @@ def _keep_running(plan: Plan, worker: int, folder: Path, run: ServerThread) -> N
         finally:
             for thread in stops:
                 thread.join()
-        if not stops or worker in run.machine.finished:
+        if not stops or worker in run.state.lifecycle.finished:
             return

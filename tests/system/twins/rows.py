@@ -117,7 +117,7 @@ def compare(row: Row, pcs: PCs, folder: Path) -> None:
     alone, main, guest, way = twins = run_row(row, pcs, folder)
     notices = pcs.run.trace().notices
     terminal = "\n".join(notice.text for notice in notices)
-    records = pcs.run.machine.records
+    records = pcs.run.state.records
     assert records.helped[1] >= row.helped * records.steps[0] > 0 or not row.helped, terminal
     assert twins.distance < row.tolerance, terminal
     assert _distance(alone.model, guest.model, only_trained=True) / way < row.tolerance

@@ -96,12 +96,12 @@ def test_a_script_is_its_twin(row, pcs, tmp_path):
 def test_a_script_with_two_backward_passes_for_a_micro_batch_is_refused(pcs, tmp_path):
     with pytest.raises(RunRefused, match=r"backward once .* --share-steps never"):
         pcs.train(lambda rendezvous, paced: script(Seat(rendezvous, tmp_path, paced), backwards=2))
-    assert not any(pcs.run.machine.records.steps.values())
+    assert not any(pcs.run.state.records.steps.values())
 
 
 def test_such_a_script_takes_whole_steps_if_it_is_asked_to(pcs, tmp_path):
     pcs.train(lambda rendezvous, paced: script(Seat(rendezvous, tmp_path, paced), backwards=2), share_steps="never")
-    assert pcs.run.machine.records.steps[1] > 5
+    assert pcs.run.state.records.steps[1] > 5
 
 
 def without_accumulation(rendezvous, paced, optimizers=1):
@@ -124,7 +124,7 @@ def without_accumulation(rendezvous, paced, optimizers=1):
 def test_a_script_without_accumulation_shares_its_steps(pcs):
     alone, main, _ = pcs.train(without_accumulation)
     torch.testing.assert_close(main, alone)
-    assert pcs.run.machine.records.steps == {0: 24}
+    assert pcs.run.state.records.steps == {0: 24}
 
 
 def test_a_script_with_several_optimizers_is_refused(pcs):
@@ -136,7 +136,7 @@ def test_a_script_with_several_optimizers_is_refused(pcs):
 def test_several_optimizers_take_whole_steps_with_the_method_that_the_refusal_names(pcs):
     pcs.method = ob.AddedMoves()
     pcs.train(partial(without_accumulation, optimizers=2))
-    assert pcs.run.machine.records.steps[1] > 5
+    assert pcs.run.state.records.steps[1] > 5
 
 
 @pytest.mark.usefixtures("small_blocks")

@@ -232,7 +232,7 @@ class SizedRestarts(Restarts):
 
     @property
     def helped(self):
-        return self.run.machine.records.helped.get(1, 0)
+        return self.run.state.records.helped.get(1, 0)
 
 
 @pytest.mark.parametrize("event", ["kill", "cut_power", "stop", "kill the guest"])

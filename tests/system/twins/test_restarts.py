@@ -64,4 +64,4 @@ def test_an_exact_run_keeps_its_finding_against_the_script_after_a_restart(clock
     run.events[60] = run.kill
     run.train(script)
     assert run.starts == 2
-    assert not run.run.machine.records.helped.get(1)
+    assert not run.run.state.records.helped.get(1)

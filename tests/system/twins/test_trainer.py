@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from offbeat._base.transformers_version import numbers
+from offbeat._base.porting import version_numbers
 from offbeat.errors import RunRefused
 from tests.system.twins.rows import Outcome, Row, compare, run_row, table
 
@@ -256,7 +256,11 @@ def language_model(seat, name="SFT", lora=False, by_card=False, change=None, **o
     return Outcome(plain.model, plain.state.log_history)
 
 
-REST = "" if numbers(transformers.__version__) >= SHORT_STEP else "adds them to the next step, so the weights differ"
+REST = (
+    ""
+    if version_numbers(transformers.__version__) >= SHORT_STEP
+    else "adds them to the next step, so the weights differ"
+)
 HALVED = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 8}
 UNCLIPPED = {"optim": "adamw_torch", "max_grad_norm": 0}
 

@@ -93,7 +93,7 @@ def test_with_accumulation_no_helper_gets_the_last_micro_batch_of_a_trainer_with
     alone, main, _ = run_twins(pcs, tmp_path, logging_parts, "always", accumulation=4)  # `paced` adds the hook
     others = sum(ours != pytest.approx(due, abs=0.01) for ours, due in zip(main.logs, alone.logs, strict=True))
     assert others <= 1  # a helper gives its first early job back
-    assert len(pcs.run.machine.records.checks.shortfalls()) == others
+    assert len(pcs.run.state.records.checks.shortfalls()) == others
     assert all("finds another micro-batch's value" in text for text in warnings_of(pcs))
     assert pcs.run.trace().column("early").nan_to_num().mean() > 0.3
 

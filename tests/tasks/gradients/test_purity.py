@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.core.problem import Point
-from offbeat.tasks.gradients.purity import Attributes
+from offbeat.tasks.gradients.recorded_graph import Attributes
 
 DRAW = torch.Generator().manual_seed(1)
 INPUTS, LABELS = torch.randn(60, 6, generator=DRAW), torch.randint(3, (60,), generator=DRAW)

@@ -23,7 +23,7 @@ import torch
 from accelerate.utils import recursively_apply
 
 from ..._base.json import dumps
-from ...compat.mixins import extend
+from ...compat.patches import extend
 from ...core.method import Method
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous

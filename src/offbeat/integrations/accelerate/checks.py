@@ -100,7 +100,7 @@ class ScriptChecks:
         feed.before_step()
         self._lrs = self.manager.lrs()
         if not all(map(shuffles, beside)):
-            self.manager.passes.refuse_partial("loader", BESIDE)
+            self.manager.passes.host.refuse_partial("loader", BESIDE)
 
     def check_count(self, first_step: int, at_interval: bool = False) -> None:
         """Refuse the run if the script seems to act by a step counter of its own, and that counter has missed steps.
@@ -114,9 +114,11 @@ class ScriptChecks:
             return
         if not loop.worker and loop.taken < manager.passes.global_step - first_step:
             if not self.reads_step:
-                manager.passes.refuse_partial("counter", OWN_COUNT)
-            elif at_interval and not self.has_intervals and loop.steps.has_more() and manager.worker.others.steps:
-                manager.passes.refuse_partial("counter", OWN_INTERVAL)
+                manager.passes.host.refuse_partial("counter", OWN_COUNT)
+            elif (
+                at_interval and not self.has_intervals and loop.steps.has_more() and manager.worker.status.others.steps
+            ):
+                manager.passes.host.refuse_partial("counter", OWN_INTERVAL)
 
     def note_length(self, prepared: Any) -> None:
         """Record that the script asks for the length of a ``prepared`` loader."""
@@ -132,7 +134,7 @@ class ScriptChecks:
         if self.manager is not None and may_be_partial and not self._loop.is_between_passes:
             for name in values if isinstance(values, Mapping) else ():
                 if not self._is_no_sum(values[name], self.manager):
-                    self.manager.passes.refuse_partial("sum", OWN_LOSS.format(name))
+                    self.manager.passes.host.refuse_partial("sum", OWN_LOSS.format(name))
         self.note_effect()
         if self.has_read_length and not self.has_summed:
             self.refuse_own_share("reads len(loader) and logs")
@@ -154,4 +156,4 @@ class ScriptChecks:
         loop = self._loop
         is_partial = loop.is_between_passes and loop.own_steps < loop.all_steps
         if self.manager is not None and loop.is_main_process and is_partial:
-            self.manager.passes.refuse_partial("sum", OWN_SHARE.format(what))
+            self.manager.passes.host.refuse_partial("sum", OWN_SHARE.format(what))

@@ -17,11 +17,9 @@ import torch
 from torch import Tensor
 
 from ..._base.log import WORKER
-from ...replica.data.passes import Passes
-from ...replica.data.totals import UNREAD
+from ...replica.data.passes import UNREAD, Passes
 from ...replica.replica import Replica, manager_of
-from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
-from ...runtime.protocol.accounts.note_values import Rhythm
+from ...runtime.protocol.accounts.notes import PLACE, RHYTHM, Rhythm
 from ..trainers import DATA_STATE, report_lack
 
 FOR_LOSS = "accelerate.utils.reduce"
@@ -214,12 +212,14 @@ class PassCount:
         is_start = passes.notes.agree(PLACE, state) == state
         if is_own := is_start or place.get("run") == self.identity:
             replica.load_data_state(state)
-            if passes.ahead_at is None:  # else the checkpoint is ahead of the run, and has had no effect
+            if passes.numbering.ahead_at is None:  # else the checkpoint is ahead of the run, and has had no effect
                 passes.notes.write(PLACE, state)
                 return True
         else:
-            passes.warn_host("checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes")
-        if self.number > (epoch := passes.run_epoch()):
+            passes.host.warn_host(
+                "checkpoint", f"its checkpoint of step {step} is not of this run, whose place it takes"
+            )
+        if self.number > (epoch := passes.host.run_epoch()):
             self.number, self.first = epoch, epoch * (length or 0)
         passes.cursor.count_from(self.first)
         for part, before in self._replaced:
@@ -231,7 +231,7 @@ class PassCount:
 
     def go_to_run(self, passes: Passes, epochs: range) -> int:
         """Go to the one of the script's ``epochs`` that the run is in, or else to the last one. Returns that epoch."""
-        number, rhythm = passes.run_epoch(), passes.notes.read(RHYTHM) or Rhythm()
+        number, rhythm = passes.host.run_epoch(), passes.notes.read(RHYTHM) or Rhythm()
         if rhythm.passes < 1:
             return epochs.start
         later = min((number - rhythm.number) // rhythm.passes, epochs.stop - 1 - rhythm.epoch)

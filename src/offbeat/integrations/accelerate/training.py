@@ -22,9 +22,8 @@ from ...replica.exit import failed
 from ...replica.process import process_of
 from ...replica.replica import Replica
 from ...replica.stepper import FOR_RIVALS
-from ...runtime.protocol.accounts.epoch_sums import MAX_NUMBERS
-from ...runtime.protocol.accounts.note_table import PLACE, RHYTHM
-from ...runtime.protocol.accounts.note_values import Rhythm
+from ...runtime.protocol.accounts.notes import PLACE, RHYTHM, Rhythm
+from ...runtime.protocol.accounts.sums import MAX_NUMBERS
 from ..trainers import LibraryWorker, Steps, exchange_own_steps, join_as_library, run_identity
 from .checks import HABIT, ScriptChecks
 from .count import FOR_LOSS, PassCount, StepCount
@@ -255,7 +254,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         if not loop.is_over:
             self._reach_end(steps)
             passes = replica.passes
-            if loop.is_behind and not count and passes.run_epoch() <= self.pass_count.number:
+            if loop.is_behind and not count and passes.host.run_epoch() <= self.pass_count.number:
                 loop.is_behind = False  # the model is still that epoch's
             # after a long absence
             loop.is_behind |= not passes.attendance.is_near(steps.end, steps.end - steps.first, replica.global_step)
@@ -276,13 +275,13 @@ class AccelerateTraining(StepCount, LibraryWorker):
         # otherwise the main worker cannot wait at the end of a pass until the model has all steps
         commits_steps = worker.is_clocked or only_sends_gradients(worker.terms.method)
         if stop is None and passes.is_main and not commits_steps:
-            passes.refuse_partial("counter", NO_END.format(worker.terms.method.name))
+            passes.host.refuse_partial("counter", NO_END.format(worker.terms.method.name))
         if self._joined_in is None:
-            self._joined_in = passes.run_epoch(math.ceil(stop / length) if stop and length else 0)
+            self._joined_in = passes.host.run_epoch(math.ceil(stop / length) if stop and length else 0)
         if not self._has_epochs and count.number < self._joined_in:
-            passes.warn_host("repeats", REPEATS.format(self._joined_in))
+            passes.host.warn_host("repeats", REPEATS.format(self._joined_in))
         elif not self._has_epochs and self.checks.has_effects and passes.is_main:
-            passes.warn_host("repeats", WILL_REPEAT)
+            passes.host.warn_host("repeats", WILL_REPEAT)
         plan = PassPlan(
             None if length is None else count.first,
             start,
@@ -313,7 +312,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
     def _reach_end(self, steps: Steps) -> None:
         """Count the other workers' last steps of a pass that has none left for this one."""
         passes = self.manager.passes
-        if not (is_stopped := passes.stopped()):
+        if not (is_stopped := passes.host.stopped()):
             passes.cursor.skip_to(steps.end)
             passes.cursor.end_pass(steps.end)
         self.loop.all_steps = steps.end - steps.first
@@ -525,7 +524,7 @@ class AccelerateTraining(StepCount, LibraryWorker):
         replica = self._join()
         if self._stepped:
             self._exchange()
-        if loop.is_catching_up and replica.passes.run_epoch() > count.number:
+        if loop.is_catching_up and replica.passes.host.run_epoch() > count.number:
             raise ValueError(ENDS_BEHIND.format(count.number - 1))
         if replica.main and not loop.is_last and (loop.is_broken or self.accelerator.max_steps is not None):
             replica.stop()  # the script has ended the training early

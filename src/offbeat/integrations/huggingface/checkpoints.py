@@ -24,16 +24,18 @@ from ..._base.files import remove, replace_text, whole_file
 from ..._base.json import dumps
 from ..._base.log import printable
 from ...replica.data.passes import Passes
-from ...runtime.protocol.accounts.note_table import (
+from ...runtime.protocol.accounts.notes import (
     EARLIER_CHECKPOINTS,
     IDENTITY,
     OUTPUT,
     TRAINER_FOLDERS,
     TRAINER_PROGRESS,
     TRAINER_START,
+    Best,
+    Note,
+    TrainerProgress,
+    TrainerStart,
 )
-from ...runtime.protocol.accounts.note_values import Best, TrainerProgress, TrainerStart
-from ...runtime.protocol.accounts.notes import Note
 from ..trainers import DATA_STATE, run_identity
 
 STATE = "trainer_state.json"
@@ -187,7 +189,7 @@ class RunCheckpoints:
         (self.folder / ASIDE).mkdir(exist_ok=True)
         names = (self.folder / ASIDE / (f"{path.name}-{k}" if k > 1 else path.name) for k in count(1))
         text = f"{path} is not of this run. Such checkpoints move to {self.folder / ASIDE} if it needs their names"
-        self._passes.warn_host("aside", text)
+        self._passes.host.warn_host("aside", text)
         return path.rename(next(name for name in names if not name.exists()))
 
     def rotate(self, limit: int | None, newest: int, best: str | None) -> None:
@@ -242,7 +244,7 @@ class EvaluatedCopies:
                 torch.save({"format": formats.WORKER, "step": step, "state": state}, file)
         except (OSError, RuntimeError) as error:
             text = f"the model cannot be written to {self.folder} ({error}): a takeover may lack the best one"
-            self._passes.warn_once("evaluated", text)
+            self._passes.host.warn_once("evaluated", text)
 
     def read(self, step: int) -> dict[str, Any] | None:
         """What `add` has kept; None if the file is damaged."""
@@ -251,7 +253,7 @@ class EvaluatedCopies:
             content = torch.load(path, "cpu", weights_only=True)
             return dict(content["state"]) if formats.check(content["format"], formats.WORKER, path.name) else None
         except Exception as error:  # a damaged file may raise anything
-            self._passes.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
+            self._passes.host.warn_once("evaluated", f"{path} cannot be read ({str(error)[:200]})")
             return None
 
     def prune(self, progress: TrainerProgress | None) -> None:

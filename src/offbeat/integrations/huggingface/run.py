@@ -15,13 +15,13 @@ from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
 from ..._base.log import WORKER
-from ...compat.mixins import extend
+from ...compat.patches import extend
 from ...replica.data.passes import PassPlan
+from ...replica.departure import Result
 from ...replica.process import ONE, process_of
 from ...replica.replica import Replica
-from ...replica.result import Result
 from ...run_folder.export import TOKENIZER
-from ...runtime.protocol.accounts.note_values import TrainerStart
+from ...runtime.protocol.accounts.notes import TrainerStart
 from ..accelerate.count import FOR_LOSS
 from ..accelerate.state import present_process
 from ..trainers import LibraryWorker, join_as_trainer, report_evaluation, report_lack
@@ -35,10 +35,8 @@ from .checkpoints import (
     remember_run,
     start_at,
 )
-from .evaluation import TrainerEvaluation
-from .flow import RunFlow
-from .logs import RunLogs
-from .sharing import TOKENS, OperationCounts, TrainerStep, TrlMetrics
+from .flow import RunFlow, RunLogs
+from .sharing import TOKENS, OperationCounts, TrainerEvaluation, TrainerStep, TrlMetrics
 from .sums import TrainerSums
 
 NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_input_tokens_seen"
@@ -112,10 +110,10 @@ class TrainerRun(LibraryWorker):
         `TrainerSums` complete."""
         is_trl = hasattr(self.trainer, "_metrics")  # unsloth copies its trainers into other modules
         is_trl = is_trl or any(kind.__module__.startswith("trl.") for kind in type(self.trainer).__mro__)
-        if is_trl and self.shared_step is None and self.manager.worker.others.steps:
+        if is_trl and self.shared_step is None and self.manager.worker.status.others.steps:
             self.lacks_tokens = True
             if self.manager.passes.is_main:
-                self.manager.passes.warn_host("sampled metrics", SAMPLED)
+                self.manager.passes.host.warn_host("sampled metrics", SAMPLED)
         self.is_computing = True
         try:
             with self.process.complete() if is_trl else contextlib.nullcontext():
@@ -184,7 +182,9 @@ class TrainerRun(LibraryWorker):
         self.origin = given if own is not None and own.digest and own.digest == self.start.digest else None
         self.resumed = next(map(str, reversed(checkpoints.complete().values())), self.origin) if replica.main else None
         if replica.main and self.asked_for and not (self.origin or (given and checkpoints.is_own(Path(given)))):
-            self.manager.passes.warn_host("resume", "it ignores resume_from_checkpoint, and continues where the run is")
+            self.manager.passes.host.warn_host(
+                "resume", "it ignores resume_from_checkpoint, and continues where the run is"
+            )
         if folder := self.options["rendezvous"].worker_folder:
             remember_run(Path(folder), checkpoints.identity, self.start)
             self._save_tokenizer(Path(folder, TOKENIZER))
@@ -206,7 +206,7 @@ class TrainerRun(LibraryWorker):
             part.rename(folder)
         except Exception as error:  # of any tokenizer's own code: the training does not depend on it
             text = f"its tokenizer cannot be saved with the run's result ({error}): load that by its original name"
-            self.manager.passes.warn_host("tokenizer", text)
+            self.manager.passes.host.warn_host("tokenizer", text)
 
     def report_evaluation(self, metrics: Any) -> None:
         """Tell the run the result of ``evaluate``, without its times."""
@@ -223,7 +223,7 @@ class TrainerRun(LibraryWorker):
         step = str(state.best_model_checkpoint).rpartition("-")[2]
         logged = (entry[name] for entry in state.log_history if name in entry and str(entry.get("step")) == step)
         if self.replica is not None and (value := next(logged, state.best_metric)) is not None:
-            self.manager.worker.note_kept_model(name, float(value), bool(self.trainer.args.greater_is_better))
+            self.manager.worker.observer.note_kept_model(name, float(value), bool(self.trainer.args.greater_is_better))
 
     @property
     def _best_metric(self) -> str:
@@ -257,7 +257,7 @@ class TrainerRun(LibraryWorker):
             text += ", and is not on this machine"
             if self.copies is not None and (step := self.copies.nearest(best.step)) is not None:
                 text += f". Unless a better one follows, this machine's copy of step {step} is evaluated in its place"
-            self.manager.passes.warn_host("best", text)
+            self.manager.passes.host.warn_host("best", text)
 
     def continue_counters(self) -> None:
         """Let the run's checkpoints have what the trainer counts, and go back to that of the last one."""
@@ -324,7 +324,7 @@ class TrainerRun(LibraryWorker):
         """Add a minibatch of this worker to the run's totals of tokens and operations, before its step."""
         worker = self.manager.worker
         if (tokens or operations) and worker.terms.has_several:
-            worker.report.work.append((float(tokens), float(operations)))
+            worker.reporter.report.work.append((float(tokens), float(operations)))
 
     def record(self, step: int) -> None:
         """Keep in the run that worker 0 has evaluated or saved at ``step``."""

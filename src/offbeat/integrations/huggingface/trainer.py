@@ -26,18 +26,17 @@ import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
 from ..._base.json import dumps
-from ..._base.transformers_version import numbers, require_supported
+from ..._base.porting import require_supported, version_numbers
 from ...compat import patches
-from ...compat.mixins import extend
+from ...compat.patches import extend
 from ...core.method import Method
 from ...overlay.simulated.start import refuse_leftover
-from ...replica.data.following import advance, can_advance, follows, steps_taken
 from ...replica.data.passes import PassPlan
+from ...replica.data.schedulers import advance, can_advance, follows, steps_taken
 from ...replica.data.sources import inner_loader
 from ...replica.models import ONE_MODEL
 from ...replica.replica import Replica
-from ...runtime.protocol.accounts.note_table import BEST_CHECKPOINT
-from ...runtime.protocol.accounts.note_values import TrainerStart
+from ...runtime.protocol.accounts.notes import BEST_CHECKPOINT, TrainerStart
 from ...runtime.rendezvous import Rendezvous
 from ...shared_steps.script.micro_batches import MicroBatches
 from ..trainers import DATA_STATE, Steps, begin_after_epochs, clip_mean_by_norm
@@ -46,9 +45,8 @@ from .checkpoints import (
     saved_step,
     start_at,
 )
-from .evaluation import TrainerEvaluation
 from .flow import RunHandler
-from .sharing import STATE_CURE, TrainerStep, obstacle, watch_readers
+from .sharing import STATE_CURE, TrainerEvaluation, TrainerStep, obstacle, watch_readers
 
 if os.environ.get("OFFBEAT_SERVER"):  # a launched script learns this before it loads its model
     require_supported(transformers.__version__)
@@ -273,7 +271,7 @@ class _Distributed(TrainerBase):
         super()._init_training_state(max_steps, steps_per_epoch, epochs, run.resumed, trial)
         if run.start.data is not None:
             replica.load_data_state(run.start.data)
-        short_step = numbers(transformers.__version__) >= SHORT_STEP
+        short_step = version_numbers(transformers.__version__) >= SHORT_STEP
         run.plan = PassPlan(start=run.start.skipped, stop=max_steps, short_step=short_step)
         if run.checkpoints is not None:
             run.continue_progress(run.checkpoints)
@@ -341,7 +339,7 @@ class _Distributed(TrainerBase):
             advance(scheduler, steps)
         if changes:
             text = f"it takes its program's settings, and not those of {checkpoint}: {', '.join(list(changes)[:6])}"
-            run.manager.passes.warn_host("program", text)
+            run.manager.passes.host.warn_host("program", text)
 
     # one epoch
 
@@ -352,7 +350,7 @@ class _Distributed(TrainerBase):
         is_sized, is_first = has_length(loader), epoch == kwargs["epochs_trained"]
         if is_first and is_sized and epoch and run.start.data is None and run.manager.passes.is_main:
             begin_after_epochs(run.manager.passes, epoch, kwargs["num_update_steps_per_epoch"])
-        if epoch < min(run.manager.passes.run_epoch(epochs if is_sized else 0), epochs - 1):
+        if epoch < min(run.manager.passes.host.run_epoch(epochs if is_sized else 0), epochs - 1):
             return
         plan = plan._replace(set_epoch=lambda number: _set_epoch(loader, number))
         if is_first and self.args.ignore_data_skip and not is_sized:

@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 
 from ..._base.json import dumps_note
+from ...core.method import Method
 
 KEY = "offbeat"
 """The entry of a note that is no callback's state, and the entry of a checkpoint with the run's identity."""
@@ -132,3 +134,59 @@ def _is_beside(path: str, callback: Any) -> bool:
     own, parts = Path(callback.dirpath or "").parts, Path(path).parts
     differing = [k for k, (a, b) in enumerate(zip(own, parts, strict=False)) if a != b]
     return len(parts) > len(own) > 0 and ".." not in parts and differing in ([], [len(own) - 2])
+
+
+def last_evaluation(trainer: Any) -> tuple[dict[str, Any], str, bool]:
+    """Return the metrics of the present validation or test, the monitored one, and whether higher is better."""
+    metrics = dict(trainer._results.metrics(on_step=False)["callback"]) if trainer._results is not None else {}
+    callbacks = *trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks
+    judge = next((one for one in callbacks if getattr(one, "monitor", None) in metrics), None)
+    return metrics, "" if judge is None else judge.monitor, getattr(judge, "mode", "") == "max"
+
+
+def best_checkpoints(trainer: Any) -> list[tuple[str, float, bool]]:
+    """Return for each best checkpoint the monitored metric, its value, and whether higher is better."""
+    callbacks = (one for one in trainer.checkpoint_callbacks if getattr(one, "best_model_score", None) is not None)
+    return [(one.monitor, float(one.best_model_score), one.mode == "max") for one in callbacks]
+
+
+CURE = "leave out the method, since the automatic mode can, or train in two runs with a checkpoint between them"
+
+
+def _is_a(callback: Any, name: str) -> bool:
+    return any(kind.__name__ == name for kind in type(callback).__mro__)
+
+
+class Unfreezing:
+    """Lets the ``BaseFinetuning`` callbacks of a ``trainer`` unfreeze parameters during a run.
+
+    A run's model has the same parameters from its start to its end. So with such a callback it also has the frozen
+    ones, which stay as they are until the callback gives them to the optimizer.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._callbacks = [callback for callback in trainer.callbacks if _is_a(callback, "BaseFinetuning")]
+
+    def parameters(self) -> list[nn.Parameter]:
+        """Return the frozen parameters that the callbacks may unfreeze."""
+        candidates = self._trainer.lightning_module.parameters() if self._callbacks else ()
+        return [p for p in candidates if not p.requires_grad and p.is_floating_point() and type(p) is nn.Parameter]
+
+    def obstacle(self, method: Method) -> str:
+        """The warning for a ``method`` that cannot train further parameters. Raises ``ValueError`` if these are sure to
+        come. Empty without such a callback."""
+        text, epochs = "", self._trainer.max_epochs
+        for callback in self._callbacks:
+            text = (
+                f"{method.name} cannot train the frozen parameters that the callback {type(callback).__name__} "
+                f"unfreezes: {CURE}"
+            )
+            if _is_a(callback, "BackboneFinetuning") and not 0 <= epochs <= callback.unfreeze_backbone_at_epoch:
+                raise ValueError(text)
+        return text
+
+    def begin_epoch(self) -> None:
+        """Let the callbacks begin the trainer's present epoch, which the worker skips."""
+        for callback in self._callbacks:
+            callback.on_train_epoch_start(self._trainer, self._trainer.lightning_module)

@@ -14,21 +14,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
-from ...compat.mixins import extend
-from ...replica.data.following import advance
+from ...compat.patches import extend
 from ...replica.data.passes import PassPlan
+from ...replica.data.schedulers import advance
+from ...replica.departure import Result
 from ...replica.replica import Replica, manager_of
-from ...replica.result import Result
 from ...runtime.protocol.accounts.minibatches import EPOCHS, PassKey
-from ...runtime.protocol.accounts.note_table import CALLBACKS
+from ...runtime.protocol.accounts.notes import CALLBACKS
 from ...shared_steps.script.evaluation import DividedLoader
 from ...shared_steps.script.micro_batches import MicroBatches
 from ..trainers import Steps, begin_after_epochs, report_lack, run_identity
-from .callbacks import CallbackStates
+from .callbacks import CallbackStates, Unfreezing
 from .count import RunCount
-from .cut_logs import CutLogs
-from .finetuning import Unfreezing
-from .logs import EpochLogs
+from .logs import CutLogs, EpochLogs
 
 if TYPE_CHECKING:
     from lightning.pytorch.loops.evaluation_loop import _EvaluationLoop as ValidationLoopBase
@@ -46,7 +44,7 @@ HELPERS_LR = (
 )
 NONE_LEFT = (
     "its module sets the learning rate in a step's first micro-batch, so it computes that one as well as the last. With an "
-    "accumulation of 2, that leaves none for helpers: set the rate in optimizer_step"
+    "accumulation of 2, that leaves none for helpers: set the learning rate in optimizer_step"
 )
 
 
@@ -164,7 +162,7 @@ class LightningFit:
         """Let a restarted worker 0 know its best checkpoints, and its patience."""
         if self.replica.main and not self.manager.passes.alone:
             for text in self.states.load(self.manager.passes.notes.read(CALLBACKS) or "", saves=True):
-                self.manager.passes.warn_host(text, text)
+                self.manager.passes.host.warn_host(text, text)
 
     def note_callbacks(self) -> None:
         """Keep the states of worker 0's callbacks in the run, if they have changed."""
@@ -373,8 +371,8 @@ def _follow_run(loop: Any, fit: LightningFit) -> None:
     last = fit.epochs - 1
     if length and trainer.max_steps >= 0:
         last = min(last, fit.place.epoch + (trainer.max_steps - fit.place.first - 1) // length)
-    fit.is_over = fit.manager.passes.stopped()
-    epoch = int(min(fit.manager.passes.run_epoch(max(trainer.max_epochs, 0)), last))
+    fit.is_over = fit.manager.passes.host.stopped()
+    epoch = int(min(fit.manager.passes.host.run_epoch(max(trainer.max_epochs, 0)), last))
     if epoch > current.processed:
         fit.place = fit.place.in_epoch(current.processed, length)._replace(done=0).in_epoch(epoch, length)
         _begin_epoch(loop, epoch)
@@ -520,9 +518,9 @@ class _Epoch:
             if self.step is not None and not self.step.part.takes_step:
                 # else the main worker's micro-batches set it too
                 if not (self.step.part.is_audit or has_set[0] or len(self.step) == 1):
-                    self.fit.manager.passes.refuse_partial("rate", HELPERS_LR)
+                    self.fit.manager.passes.host.refuse_partial("rate", HELPERS_LR)
             elif self.fit.sets_lrs and self.accumulate == 2 and self._is_shared and self.fit.replica.main:
-                self.fit.manager.passes.warn_host("first rate", NONE_LEFT)
+                self.fit.manager.passes.host.warn_host("first rate", NONE_LEFT)
 
     def _count_to(self, index: int, is_begun: bool = False) -> None:
         """Bring the Trainer's counts to the micro-batch ``index`` of a step, as if it had computed all before."""
@@ -552,7 +550,7 @@ class _Epoch:
         """Count the last steps of the others, after those of this worker. At the end of the run, wait for them. Returns
         the epoch's last step, unless the run was stopped."""
         fit, steps, self.is_ended = self.fit, self.steps, True
-        is_stopped = fit.manager.passes.stopped()
+        is_stopped = fit.manager.passes.host.stopped()
         if not is_stopped:
             fit.place = FitPlace(steps.epoch, steps.first, steps.end - steps.first)
         if fit.place.done > steps.done:

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ...compat.mixins import extend
+from ...compat.patches import extend
 from ...core.method import Method
-from ...replica.data.following import can_advance
+from ...replica.data.schedulers import can_advance
 from ...replica.joining import choose_method
 from ...replica.manager import ReplicaManager
 from ...replica.neighbours import main_process_first
@@ -35,9 +35,7 @@ from ..trainers import (
     report_skipped_step,
     steps_on_mean,
 )
-from .callbacks import KEY, CallbackStates
-from .evaluations import best_checkpoints, last_evaluation
-from .finetuning import Unfreezing
+from .callbacks import KEY, CallbackStates, Unfreezing, best_checkpoints, last_evaluation
 from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
 
@@ -238,7 +236,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         self.replica = replica = join_as_trainer(self.lightning_module, self.optimizers, options, later)
         manager = manager_of(replica)
         if obstacle:
-            manager.passes.warn_once("unfreezing", obstacle)
+            manager.passes.host.warn_once("unfreezing", obstacle)
         if steps_on_mean(manager):
             vars(extend(self.precision_plugin, _ClippingMean))["_offbeat"] = manager
         self._worker = rank_zero_only.rank = replica.id
@@ -308,7 +306,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
     def on_train_end(self) -> None:
         if self.replica is not None:
             for best in reversed(best_checkpoints(self._trainer)):  # the first one counts, as for ckpt_path="best"
-                self.replica.worker.note_kept_model(*best)
+                self.replica.worker.observer.note_kept_model(*best)
 
     def on_test_end(self) -> None:
         self.on_validation_end()
@@ -336,7 +334,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
         is_missing = is_named and "://" not in path and self._states is not None and not self._states.has(path)
         if not is_missing or self.replica is None or self.is_global_zero or trainer.state.fn == "fit":
             return super().load_checkpoint(checkpoint_path, *args, **kwargs)
-        self.replica.passes.warn_once(
+        self.replica.passes.host.warn_once(
             path,
             f"{path} is only on worker 0's machine, so worker {self._worker} uses the run's final model instead: the "
             "figures of that checkpoint are in worker 0's output",

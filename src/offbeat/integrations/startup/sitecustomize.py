@@ -4,7 +4,7 @@ Python imports a module of this name when it starts. That also reaches the proce
 ``trl sft`` starts its script. Little else is imported until the program itself imports the Trainer or
 accelerate.
 
-It also gives the global random generators the run's seed, as each is imported: see `_base.start_seed`. And it
+It also gives the global random generators the run's seed, as each is imported: see `_base.seeds`. And it
 prepares for a script that is not ported: see `offbeat.unchanged` and `offbeat.ddp`.
 
 A launched worker or a simulated run also gets its `overlay` here, because a script may open a file before it imports

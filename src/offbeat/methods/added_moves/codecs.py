@@ -7,9 +7,8 @@ import torch
 from torch import Tensor
 
 from ...core.compression import CHUNK, Codec, Malformed, decoded, encoded, encoded_size
-from ..compressed import Levels
+from ..compressed import Levels, Ternary
 from ..sparse_loco import SparseBins
-from ..ternary import Ternary
 
 DENSE, FOUR_BITS, TERNARY = range(3)
 """The numbers of the first codecs. Two sparse ones follow. Snapshots and traces store these numbers."""

@@ -14,8 +14,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from .codecs import DENSE
-from .plan import DOUBT, QUEUE, YOUTH, Planner
-from .times import ExchangeTimes, Pace
+from .plan import DOUBT, QUEUE, YOUTH, ExchangeTimes, Pace, Planner
 
 CALLING, STANDING_BY = 1.02, 1.05
 """The run must become faster by `CALLING` for more workers to take part, and by `STANDING_BY` for some to stand by."""

@@ -6,7 +6,7 @@ run, which follows the plans in the trace instead of making its own.
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field, fields
 from typing import Any
 
 import torch
@@ -18,11 +18,10 @@ from ...core.method import Descending, Local
 from ...core.values import require, require_kind
 from .codecs import DENSE, TERNARY, finest_within, prices, size_of
 from .fleet import most_workers
-from .leaving import last_codec
-from .messages import ServerUpdate, UnpackedServerUpdate, UnpackedWorkerUpdate, WorkerUpdate, header_of
+from .messages import ServerUpdate, UnpackedServerUpdate, UnpackedWorkerUpdate, WorkerUpdate, header_of, last_codec
 from .plan import Pinned
 from .server import ClockedServerState, Member
-from .timetable import RoundPlan, Timetable
+from .timetable import RoundPlan, Situation, Timetable
 from .worker import ClockedWorkerState
 
 LARGE = 5_000_000
@@ -307,3 +306,35 @@ class AddedMoves(ClockedMethod):
 
     def restored(self, saved: Mapping[str, Any]) -> ClockedServerState:
         return self.init_server(saved["x"]).restored(saved)
+
+
+@dataclass(frozen=True)
+class _ReplayedTimetable(Timetable):
+    """A `Timetable` that takes each round's plan from a trace."""
+
+    recorded: Mapping[int, RoundPlan] = field(default_factory=dict)  # by version
+
+    def decide(self, situation: Situation) -> RoundPlan:
+        """Return the recorded plan, or else make one. A round that no reply has announced, such as the one after the
+        last worker has left, is in no trace.
+        """
+        return self.recorded.get(self.version + 1) or super().decide(situation)
+
+
+@dataclass(frozen=True)
+class _Replayed(AddedMoves):
+    """`AddedMoves` with recorded ``plans``: the `RoundPlan.figures` of each round, by the round's number."""
+
+    plans: Mapping[int, Mapping[str, Any]] = field(default_factory=dict, repr=False)
+
+    def init_server(self, x: Tensor) -> ClockedServerState:
+        s = super().init_server(x)
+        recorded = {version: RoundPlan.of(figures) for version, figures in self.plans.items()}
+        first = {each.name: getattr(s.timetable, each.name) for each in fields(Timetable)}
+        return s._replace(timetable=_ReplayedTimetable(**first, recorded=recorded))
+
+
+def with_plans(method: AddedMoves, plans: Mapping[int, Mapping[str, Any]]) -> AddedMoves:
+    """Return a copy of ``method`` that follows the ``plans`` of a trace, which are given by the number of their
+    round."""
+    return _Replayed(**{each.name: getattr(method, each.name) for each in fields(AddedMoves)}, plans=plans)

@@ -10,15 +10,20 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ...core.compression import Malformed
-from ...core.sketch import no_sketch
+from ...core.compression import Malformed, no_sketch
 from ...core.tree import unused
 from ...core.units import Steps
 from .codecs import DENSE, no_bytes
-from .gain import Changes, Feedback, Gain
-from .leaving import is_flush_cheap, refinements_after
-from .messages import Orders, Report, ServerUpdate, UnpackedWorkerUpdate, WorkerUpdate
-from .rule import Descent
+from .messages import (
+    Orders,
+    Report,
+    ServerUpdate,
+    UnpackedWorkerUpdate,
+    WorkerUpdate,
+    is_flush_cheap,
+    refinements_after,
+)
+from .rule import Changes, Descent, Feedback, Gain
 from .timetable import Arrival, Row, Situation, Timetable
 
 JUMP, SAFE_MOMENTUM = 5.0, 0.5

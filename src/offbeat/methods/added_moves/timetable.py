@@ -15,10 +15,9 @@ from ...core.clocked import Costs
 from ...core.units import NO_STEPS, Steps
 from .codecs import DENSE, Price
 from .fleet import Candidate, Fleet
-from .gain import Feedback, Gain, whole_workers
 from .messages import Report
-from .plan import Choice, Pinned, Plan, Planner, Turn
-from .times import ExchangeTimes, Pace, smoothed
+from .plan import Choice, ExchangeTimes, Pace, Pinned, Plan, Planner, Turn, smoothed
+from .rule import Feedback, Gain, whole_workers
 
 ABSENT = 4
 """An overdue worker that has missed this number of rounds is left out of plans until its next message."""

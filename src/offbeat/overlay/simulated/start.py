@@ -5,9 +5,8 @@ import signal
 import sys
 
 from ..calls import unredirected
-from . import landlock
 from .calls import RunCalls
-from .guard import Guard
+from .guard import Guard, allow_only
 from .journal import VARIABLE, RunSetup
 from .publishing import Embargo
 from .view import RunOverlay
@@ -29,7 +28,7 @@ def begin(is_pooled: bool) -> None:
         _note_signals(overlay.journal.signals_of(os.getpid()))
     if os.environ.get(RESTRICTED) != setup.folder:
         os.environ[RESTRICTED] = setup.folder
-        landlock.allow_only([setup.folder, *setup.shared, *setup.caches, *setup.channels, "/dev/stdout", "/dev/stderr"])
+        allow_only([setup.folder, *setup.shared, *setup.caches, *setup.channels, "/dev/stdout", "/dev/stderr"])
     RunCalls(overlay)
     Embargo(overlay)
     sys.addaudithook(Guard(overlay, notes_packages=not is_pooled).hook())

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.founding import common_part
+from ...core.membership import common_part
 from ...core.method import Method
 from ...core.periodic import PeriodicMethod
 from ...core.tree import finite
@@ -17,8 +17,8 @@ from ...runtime.protocol.hosting.admission import NotFiniteRefusal
 from ...runtime.protocol.hosting.mode import HostedRun, HostModel
 from ...runtime.protocol.hosting.sessions import Session, State
 from ...runtime.protocol.wire import frames as f
-from ...runtime.protocol.wire.common_state import Common
 from ...runtime.protocol.wire.events import Store
+from ...runtime.protocol.wire.form import Common
 
 
 class CoordinatorModel(HostModel):
@@ -210,7 +210,7 @@ class CoordinatorModel(HostModel):
     def lazy_state_dict(self) -> Callable[[], dict[str, Any]]:
         x = self.x()
         saved = {"version": 0, "x": x.alias() if isinstance(x, Vector) else x, "round": self.last_round}
-        saved |= {"common": {} if self.common is None else self.common.content(), "stopped": dict(self.stopped)}
+        saved |= {"common": {} if self.common is None else self.common.state_dict(), "stopped": dict(self.stopped)}
         return lambda: saved
 
     def outline(self) -> dict[str, Any]:
@@ -221,7 +221,7 @@ class CoordinatorModel(HostModel):
         assert method is not None
         self.begin(saved["x"].to(self._run.admission.dtype))
         self.last_round, self.stopped = saved["round"], dict(saved["stopped"])
-        self.common = common = Common.restored(saved["common"]) if saved["common"] else None
+        self.common = common = Common.from_state_dict(saved["common"]) if saved["common"] else None
         if self.last_round and saved["common"] is None:
             self.begins_anew = f"is of an earlier release and has only the model, so {_beside_model(method)} anew"
         elif common is not None and method.has_one_model and not any(t.dim() for t in common.tensors.values()):

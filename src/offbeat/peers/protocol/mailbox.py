@@ -13,9 +13,8 @@ from ...core.periodic import OuterMethod, PeriodicMethod
 from ...core.tree import finite
 from ...kernels.vector import Vector, is_large
 from ...runtime.protocol.wire import frames as f
-from ...runtime.protocol.wire.common_state import MAX_FRAMING, MAX_SLOTS
 from ...runtime.protocol.wire.events import Effect, Link, Received, Steps, Store, Transmit
-from ...runtime.protocol.wire.form import Form
+from ...runtime.protocol.wire.form import MAX_FRAMING, MAX_SLOTS, Form
 from ...runtime.worker.lockstep import Lockstep
 from ...tensors.parcel import Payload
 from .delivery import Delivery, Identity, PendingFrame, RemotePeer

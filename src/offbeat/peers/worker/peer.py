@@ -1,37 +1,97 @@
 """The driver of a worker in a run without a server, and the file in which a stopped one keeps its own state."""
 
+import logging
+import shutil
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import SupportsFloat
+from typing import Any, SupportsFloat
 
 import torch
 from torch import Tensor
 
-from ..._base.token import require_secret
+from ..._base.security import require_secret
 from ...core.gossip import PairGossipMethod
+from ...core.membership import Named, own_part, with_tensors
 from ...core.method import Method, ServerMethod
 from ...core.periodic import PeriodicMethod
 from ...core.tree import finite
 from ...errors import Diverged, LinkLost
-from ...kernels.vector import Vector, sample
+from ...kernels.vector import Vector, dense, in_blocks, sample
 from ...runtime.net.network import Listener
 from ...runtime.protocol.accounts.minibatches import remedy
 from ...runtime.protocol.accounts.requests import Bulletin, Grant, Handback, HostRequest, LeaseRequest, Response
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect
-from ...runtime.protocol.wire.form import Form
-from ...runtime.worker.driver import NO_REMARKS, PLAIN, Conduct, Driver, Farewell, Remarks, Terms
+from ...runtime.protocol.wire.form import Form, detached
+from ...runtime.worker.driver import PLAIN, Conduct, Driver, Terms
 from ...runtime.worker.host_link import HostLink, checked_answer, exclusive
 from ...runtime.worker.joining import Applicant
 from ...runtime.worker.lease_book import Stage
 from ...runtime.worker.ranks import RankGroup
+from ...runtime.worker.reports import NO_REMARKS, Farewell, Remarks
+from ...storage import snapshot
 from ...tensors.parcel import block_digests
 from ...trace import Trace
-from ..protocol.machine import PeerMachine, PeerState, spent
-from .own_state import OwnStateFile
+from ..protocol.peer import PeerProtocol, PeerState, spent
 from .routes import Router
+
+FOLDER = "state"
+"""The folder of an `OwnStateFile`, in that of the worker. The file has the format of a snapshot, and the number of the
+peer's incarnation.
+"""
+
+
+class OwnStateFile:
+    """Keeps the part of a peer's state that no other peer has, when it is stopped at the end of a round.
+
+    That is the momentum of the method's rule, and with gossip the peer's model. It is written into the worker's own
+    ``folder``, because a coordinator that kept it would need memory for each worker. A fault of the file does not end
+    the worker: the log says what is lost.
+    """
+
+    def __init__(self, folder: Path, log: logging.Logger) -> None:
+        self.folder, self._log = folder / FOLDER, log
+
+    def write(self, incarnation: int, method: Method, w: Any) -> None:
+        """Keep the `own_part` of the state ``w``, in place of that of any earlier incarnation."""
+        self.remove()
+        if not _matters(tensors := own_part(method, w)):
+            return
+        places = {id(t): name for name, t in tensors.items()}  # a tensor with several places is written once
+        content = {
+            "tensors": detached({name: tensors[name] for name in places.values()}),
+            "places": {name: places[id(t)] for name, t in tensors.items()},
+        }
+        try:
+            snapshot.write(self.folder, incarnation, content)
+        except OSError as error:
+            self._log.warning(f"{self.folder} cannot be written ({error}): a resumed run will not be exact")
+
+    def restore(self, incarnation: int, method: Method, w: Any, device: torch.device | None) -> Any:
+        """Return the first state ``w`` of a resumed peer, with what its earlier ``incarnation`` has written."""
+        if not _matters(own_part(method, w)):
+            return w
+        path = snapshot.path_of(self.folder, incarnation)
+        try:
+            content = snapshot.read_as_written(path)
+        except (OSError, ValueError) as error:
+            problem = "is missing" if isinstance(error, FileNotFoundError) else f"cannot be read ({error})"
+            self._log.warning(f"{path} {problem}: this worker begins at the run's model, without its own momentum")
+            return w
+        tensors = content["tensors"]
+        tensors = in_blocks(tensors) if device is None else {name: dense(t, device) for name, t in tensors.items()}
+        return with_tensors(w, {name: tensors[place] for name, place in content["places"].items()})
+
+    def remove(self) -> None:
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def _matters(own: Named) -> bool:
+    """A script's optimizer has its own file, and leaves only counters here."""
+    return any(t.dim() for t in own.values())
+
 
 MARK_EVERY, MARK_SIZE = 16, 64
 """The rounds between two `Progress.marks`, and the parameters in one."""
@@ -40,7 +100,7 @@ MARK_EVERY, MARK_SIZE = 16, 64
 class Peer(Driver):
     """The `Driver` of a method without a server.
 
-    Each incarnation has a `PeerMachine`, which runs the method's loop and makes all decisions. This class joins the
+    Each incarnation has a `PeerProtocol`, which runs the method's loop and makes all decisions. This class joins the
     run, passes gradients to the protocol, waits for it, and keeps the ranks of a worker in step.
     """
 
@@ -58,7 +118,7 @@ class Peer(Driver):
         self.adapt, self.ranks = adapt, ranks or RankGroup()
         self.rounds_ahead = 1  # how far ahead several ranks ask to enter, because other peers continue meanwhile
         self.span_minibatches = 0  # minibatches that were used in the current span of rounds
-        self.begin_round_count = 0  # `PeerMachine.begin_round_count` when that span began
+        self.begin_round_count = 0  # `PeerProtocol.begin_round_count` when that span began
         self.network = run.system.network(run.token, run.timeout)
         self.actor = Router(self.network, log, applicant.process)
         self.network.owners.append(self.actor)
@@ -71,10 +131,10 @@ class Peer(Driver):
     # joining
 
     @property
-    def machine(self) -> PeerMachine:
+    def protocol(self) -> PeerProtocol:
         """The protocol of the current incarnation."""
-        assert self.actor.machine is not None
-        return self.actor.machine
+        assert self.actor.protocol is not None
+        return self.actor.protocol
 
     def _join(self) -> None:
         """Begin an incarnation. Its first state comes from the coordinator or from another peer."""
@@ -87,30 +147,30 @@ class Peer(Driver):
                 if rank == self.ranks.rank:
                     welcome = self._agree_on_terms()
             self.applicant.worker = self.ranks.broadcast(self.applicant.worker)
-        machine = self.machine
-        must_align = self.ranks.size > 1 and machine.has_rounds  # the ranks must begin in the same round
+        protocol = self.protocol
+        must_align = self.ranks.size > 1 and protocol.has_rounds  # the ranks must begin in the same round
         running = must_align and self.ranks.any(welcome.running)
         first_round = self.ranks.maximum(welcome.round + (self.rounds_ahead if running else 0))
-        if running and isinstance(machine.method, PeriodicMethod):
-            first_round = machine.method.boundary(first_round)
+        if running and isinstance(protocol.method, PeriodicMethod):
+            first_round = protocol.method.boundary(first_round)
         with self.ranks:
-            self._perform(lambda now: machine.enter(first_round, now))
-            self._wait(lambda: machine.first_round is not None)
-        if must_align and self.ranks.any(machine.first_round != first_round):  # one rank has asked too late
+            self._perform(lambda now: protocol.enter(first_round, now))
+            self._wait(lambda: protocol.first_round is not None)
+        if must_align and self.ranks.any(protocol.first_round != first_round):  # one rank has asked too late
             self.rounds_ahead *= 2
             raise LinkLost(f"round {first_round} is no longer open to all ranks of this worker")
         with self.ranks:
-            self._wait(lambda: machine.state == PeerState.COMPUTING)
+            self._wait(lambda: protocol.state == PeerState.COMPUTING)
         self._restore_own_state()
         self._follow_node()
         self._adopt_optimizer()
-        if isinstance(machine.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
+        if isinstance(protocol.method, PairGossipMethod):  # other peers visit this one, and wait for its answer
             self.network.hurry()
         self._begin_anew()
-        self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
+        self.span_minibatches, self.begin_round_count = 0, protocol.begin_round_count
         step = self.ranks.broadcast(self.node.gradient) if must_align else self.node.gradient
         self.terms = Terms(
-            machine.worker,
+            protocol.worker,
             self.applicant.parse(welcome.method),  # as with a server: without this worker's optimizer
             welcome.seed,
             welcome.workers,
@@ -121,40 +181,40 @@ class Peer(Driver):
             gain=welcome.gain,
             adapts=welcome.adapts,
         )
-        self.joins, self.may_pause = self.joins + 1, not machine.has_rounds
+        self.joins, self.may_pause = self.joins + 1, not protocol.has_rounds
         self.reporter.start_clock()
 
     def _restore_own_state(self) -> None:
         """Go on with what this worker has kept when the run was stopped, if the coordinator says that it fits."""
-        machine = self.machine
-        if machine.own_incarnation and self._own_state is not None:
-            method, node = machine.method, machine.node
-            state = self._own_state.restore(machine.own_incarnation, method, node.state, machine.device)
+        protocol = self.protocol
+        if protocol.own_incarnation and self._own_state is not None:
+            method, node = protocol.method, protocol.node
+            state = self._own_state.restore(protocol.own_incarnation, method, node.state, protocol.device)
             with self.exclusive():
-                node.state, machine.request = state, machine.request._replace(x=method.params(state))
+                node.state, protocol.request = state, protocol.request._replace(x=method.params(state))
 
-    def _keep_own_state(self, machine: PeerMachine, done: bool) -> None:
+    def _keep_own_state(self, protocol: PeerProtocol, done: bool) -> None:
         """After leaving, write what only this worker has of its state, or delete it if it is ``done``."""
-        if self._own_state is not None and machine.keeps_state:
+        if self._own_state is not None and protocol.keeps_state:
             self.sending = "its state to its disk"
-            self._own_state.write(machine.incarnation, machine.method, machine.node.state)
+            self._own_state.write(protocol.incarnation, protocol.method, protocol.node.state)
             self.sending = ""
         elif self._own_state is not None and done:
             self._own_state.remove()
 
     def _adopt_optimizer(self) -> None:
         """Take the optimizer state that has come with the first state. If none has, no peer may keep one."""
-        mailbox, lockstep = self.machine.mailbox, self.machine.lockstep
+        mailbox, lockstep = self.protocol.mailbox, self.protocol.lockstep
         if lockstep is not None and (mailbox.optimizer_state is not None or self.joins):
             lockstep.adopt(mailbox.optimizer_state)
         mailbox.optimizer_state = None
 
     def _follow_node(self) -> None:
         """Take over the node with which the protocol has begun. Raises `LinkLost` unless all ranks are in one round."""
-        machine = self.machine
-        if machine.has_rounds and self.ranks.any(machine.node.step != self.ranks.broadcast(machine.node.step)):
+        protocol = self.protocol
+        if protocol.has_rounds and self.ranks.any(protocol.node.step != self.ranks.broadcast(protocol.node.step)):
             raise LinkLost("the ranks of this worker were given different first rounds")
-        self.node, self.request = machine.node, machine.request
+        self.node, self.request = protocol.node, protocol.request
 
     def _agree_on_terms(self) -> f.Welcome:
         """Agree with the coordinator on the terms of the run, and make the protocol of this incarnation."""
@@ -191,11 +251,11 @@ class Peer(Driver):
                 if welcome.relay:
                     self.listener.close()
                 self.actor.coordinator = host.address
-                self.actor.machine = PeerMachine(
+                self.actor.protocol = PeerProtocol(
                     host.link, welcome, method, x0, self.network.now(), cut, self.conduct.lockstep
                 )
-                self.machine.reducer.backend_device = self.model.device
-                self.machine.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
+                self.protocol.reducer.backend_device = self.model.device
+                self.protocol.reducer.narrow = str(torch.bfloat16) in hello.description.dtypes
                 host.hand_over(self.actor)
         except BaseException:
             host.close()
@@ -215,80 +275,80 @@ class Peer(Driver):
 
         Raises `LinkLost` if it has ended otherwise, `Diverged`, and any exception of the method.
         """
-        machine = self.machine
-        self.network.wait(lambda: condition() or machine.state == PeerState.GONE, spin=True)
-        if machine.failure is not None:
-            raise machine.failure
-        if machine.diverged:
-            self._raise_diverged(machine.diverged)
-        if machine.end_reason:
-            raise LinkLost(machine.end_reason)
+        protocol = self.protocol
+        self.network.wait(lambda: condition() or protocol.state == PeerState.GONE, spin=True)
+        if protocol.failure is not None:
+            raise protocol.failure
+        if protocol.diverged:
+            self._raise_diverged(protocol.diverged)
+        if protocol.end_reason:
+            raise LinkLost(protocol.end_reason)
 
     def _await_protocol(self) -> None:
         """Wait until the protocol needs the next gradient, or something from the other ranks."""
-        machine = self.machine
+        protocol = self.protocol
         self._wait(
             lambda: (
-                machine.state == PeerState.COMPUTING
-                or machine.requests.average_part is not None
-                or machine.requests.proposal is not None
+                protocol.state == PeerState.COMPUTING
+                or protocol.requests.average_part is not None
+                or protocol.requests.proposal is not None
             )
         )
 
     def _finish_exchange(self) -> None:
         """After `_await_protocol`, serve the protocol with the help of the other ranks until it needs a gradient."""
-        machine = self.machine
-        while machine.requests.proposal is not None or machine.requests.average_part is not None:
-            if machine.requests.proposal is not None:
-                act = partial(machine.decide, self.ranks.broadcast(machine.requests.proposal))
+        protocol = self.protocol
+        while protocol.requests.proposal is not None or protocol.requests.average_part is not None:
+            if protocol.requests.proposal is not None:
+                act = partial(protocol.decide, self.ranks.broadcast(protocol.requests.proposal))
             else:
                 act = partial(
-                    machine.continue_with_average, self.ranks.join(machine.requests.average_part, self.model.size)
+                    protocol.continue_with_average, self.ranks.join(protocol.requests.average_part, self.model.size)
                 )
             with self.ranks:
                 self._perform(act)
                 del act
                 self._await_protocol()
-        self.request = machine.request
-        if machine.node is not self.node:  # it was left out of a round
+        self.request = protocol.request
+        if protocol.node is not self.node:  # it was left out of a round
             self._follow_node()
 
     def _disconnect(self) -> None:
         """End this incarnation."""
         with self.network.locked():
-            if self.actor.machine is not None:
-                self.actor.perform(self.actor.machine.end("this incarnation is over"))
+            if self.actor.protocol is not None:
+                self.actor.perform(self.actor.protocol.end("this incarnation is over"))
             if self.listener is not None:
                 self.listener.close()
                 self.listener = None
             collectives, self.actor.collectives = self.actor.collectives, None
             if collectives is not None:
                 collectives.close()
-        self.actor.machine = None
+        self.actor.protocol = None
 
     # the methods of a driver
 
     def step(self, g: Tensor, loss: SupportsFloat, remarks: Remarks = NO_REMARKS) -> None:
         is_finite = finite(g)
         self.reporter.end_gradient(loss, remarks)
-        if self.machine.method.has_one_model and not self.node.step % MARK_EVERY:
+        if self.protocol.method.has_one_model and not self.node.step % MARK_EVERY:
             self.reporter.report.marks.append((self.node.step, sample(self.x, MARK_SIZE).tolist()))
         self.book.step()
         self.span_minibatches += len(self.book.stepped)
         if not is_finite and self.faults.nonfinite >= self.conduct.max_nonfinite:
             self._give_up()
         g = self.faults.screen_gradient(g, is_finite, self.terms.worker, self.node.gradient)
-        machine, self.request = self.machine, spent(self.request)
-        if machine.lockstep is not None:
-            machine.lockstep.begin_step()
+        protocol, self.request = self.protocol, spent(self.request)
+        if protocol.lockstep is not None:
+            protocol.lockstep.begin_step()
         try:
             with self.ranks:
-                if isinstance(g, Vector) and isinstance(machine.method, PeriodicMethod):
+                if isinstance(g, Vector) and isinstance(protocol.method, PeriodicMethod):
                     self._send_requested_model()
                 with self.network.locked():
-                    machine.mailbox.is_heir = not (machine.has_rounds and self.applicant.stopped())
+                    protocol.mailbox.is_heir = not (protocol.has_rounds and self.applicant.stopped())
                     self._submit_report()
-                    self.actor.act(partial(machine.step, g))
+                    self.actor.act(partial(protocol.step, g))
                 self._await_protocol()
             self._finish_exchange()
             self.faults.lost_connections = 0
@@ -296,16 +356,16 @@ class Peer(Driver):
         except LinkLost as lost:
             self.rejoin(lost)
         finally:
-            if machine.lockstep is not None:
-                machine.lockstep.end_step()
+            if protocol.lockstep is not None:
+                protocol.lockstep.end_step()
         self.begin_gradient()
 
     def _send_requested_model(self) -> None:
         """Send all of a requested model before a step changes the parameters, so that they need not be copied."""
-        machine = self.machine
-        self._wait(lambda: machine.may_proceed)
-        self._perform(machine.send_requested_model)
-        self._wait(lambda: not machine.link.pending)
+        protocol = self.protocol
+        self._wait(lambda: protocol.may_proceed)
+        self._perform(protocol.send_requested_model)
+        self._wait(lambda: not protocol.link.pending)
 
     def _submit_report(self, farewell: Farewell | None = None) -> None:
         """Give the protocol the next report, and a request for as many leases as this span of rounds has used."""
@@ -323,24 +383,24 @@ class Peer(Driver):
             request = LeaseRequest(
                 minibatches=count, this_pass_only=True, handback=Handback(self.book.take(Stage.VOID))
             )
-            self.machine.uplink.set_report(report, request)
+            self.protocol.uplink.set_report(report, request)
 
     def _share_leases(self) -> None:
         """Store the leases that the first rank has received, at all ranks."""
-        machine = self.machine
+        protocol = self.protocol
         with self.network.lock:
-            bulletin = Bulletin(shared_rates=machine.shared_rates)
-            grant, machine.new_leases = Grant(machine.new_leases, bulletin=bulletin), []
-            if machine.begin_round_count != self.begin_round_count:
-                self.span_minibatches, self.begin_round_count = 0, machine.begin_round_count
+            bulletin = Bulletin(shared_lrs=protocol.shared_lrs)
+            grant, protocol.new_leases = Grant(protocol.new_leases, bulletin=bulletin), []
+            if protocol.begin_round_count != self.begin_round_count:
+                self.span_minibatches, self.begin_round_count = 0, protocol.begin_round_count
         self._add_grant(self.ranks.broadcast(grant))
 
     def accept_edit(self, x: Tensor, before: Tensor | None) -> bool:
         with self.exclusive():
             accepted = super().accept_edit(x, before)
             if accepted:
-                self.machine.request = self.request
-                self.machine.uplink.log_operation("moved")
+                self.protocol.request = self.request
+                self.protocol.uplink.log_operation("moved")
             return accepted
 
     def exclusive(self) -> AbstractContextManager[None]:
@@ -348,8 +408,8 @@ class Peer(Driver):
 
     def replace_point(self, x: Tensor) -> bool:
         replaced = super().replace_point(x)
-        if self.actor.machine is not None:
-            self.machine.request = self.request
+        if self.actor.protocol is not None:
+            self.protocol.request = self.request
         return replaced
 
     def _give_up(self) -> None:
@@ -357,31 +417,31 @@ class Peer(Driver):
         self.book.move(self.book.stepped, Stage.FAILED)
         self.reporter.report.failed = self.book.take(Stage.FAILED)
         self._submit_report()  # with the minibatches of this gradient
-        self._perform(lambda now: self.machine.diverge("its gradient is not finite", now))
+        self._perform(lambda now: self.protocol.diverge("its gradient is not finite", now))
         self._raise_diverged("its gradient is not finite")
 
     def _raise_diverged(self, reason: str) -> None:
         """End this incarnation and raise `Diverged`, before numbers that are not finite reach another peer."""
-        machine, leases = self.machine, self.machine.nonfinite_leases
+        protocol, leases = self.protocol, self.protocol.nonfinite_leases
         self._disconnect()
-        message = f"worker {machine.worker}, step {self.node.gradient}: {reason}; {remedy(leases)}"
-        raise Diverged(message, Trace(), machine.worker, self.node.gradient)
+        message = f"worker {protocol.worker}, step {self.node.gradient}: {reason}; {remedy(leases)}"
+        raise Diverged(message, Trace(), protocol.worker, self.node.gradient)
 
     def ask[A: Response](self, request: HostRequest[A]) -> A:
         return self._retry(lambda: self._ask(request))
 
     def _ask[A: Response](self, request: HostRequest[A]) -> A:
-        machine, answer = self.machine, request.answer_kind()
+        protocol, answer = self.protocol, request.answer_kind()
         with self.ranks:
-            self._wait(lambda: machine.may_proceed)
+            self._wait(lambda: protocol.may_proceed)
         self._share_leases()
         if isinstance(request, LeaseRequest) and self.book.undrawn:
             return answer
         with self.ranks:
             if not self.ranks.rank:
-                self._perform(partial(machine.ask, request.carrying(self.book.take_handback())))
-                self._wait(lambda: machine.answer is not None)
-                answer = checked_answer(request, machine.answer or answer, "the coordinator")
+                self._perform(partial(protocol.ask, request.carrying(self.book.take_handback())))
+                self._wait(lambda: protocol.answer is not None)
+                answer = checked_answer(request, protocol.answer or answer, "the coordinator")
         return self.ranks.broadcast(answer)
 
     def offer_initial(self, x: Tensor) -> bool:
@@ -390,7 +450,7 @@ class Peer(Driver):
 
     def master(self) -> Tensor:
         with self.network.lock:
-            x: Tensor = self.machine.method.params(self.node.state)
+            x: Tensor = self.protocol.method.params(self.node.state)
             return x
 
     def _leave(self, farewell: Farewell) -> None:
@@ -399,16 +459,16 @@ class Peer(Driver):
         done = farewell.done
         if not farewell.sends:
             self._disconnect()
-        while (machine := self.actor.machine) is not None:  # None once it has left, or if it could not join again
+        while (protocol := self.actor.protocol) is not None:  # None once it has left, or if it could not join again
             try:
                 self._submit_last_report(farewell._replace(done=done))
-                self._perform(partial(machine.leave, done))
+                self._perform(partial(protocol.leave, done))
                 self._wait(lambda: False)
-                self._keep_own_state(machine, done)
+                self._keep_own_state(protocol, done)
             except LinkLost as lost:
-                if done and not machine.may_leave and self._rejoin_to_leave(lost):
+                if done and not protocol.may_leave and self._rejoin_to_leave(lost):
                     # else the run has begun anew. Step 0 alone does not show that: it may be a slow donor's.
-                    done = self.ranks.any(self.machine.welcome.known) or self.node.step > 0
+                    done = self.ranks.any(self.protocol.welcome.known) or self.node.step > 0
                     continue
                 self.log.warning(f"{lost}, while this worker was leaving")
             self._disconnect()
@@ -419,9 +479,9 @@ class Peer(Driver):
         done, self.reporter.report.is_stopped = farewell.done, self.applicant.stopped()
         with self.network.locked():
             for entry, data in self.applicant.changes(done):
-                self.machine.link.send(entry, data)
+                self.protocol.link.send(entry, data)
             if done and (values := farewell.values) is not None:
-                self.machine.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
+                self.protocol.link.send(f.SetValues(values.is_load), Form.of(values.x).pack(values.x))
         self._submit_report(farewell)
 
     def rejoin(self, lost: LinkLost) -> None:

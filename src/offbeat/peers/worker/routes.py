@@ -16,7 +16,7 @@ from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Closed, Connect, Effect, Event, Link, Opened, Received
 from ...runtime.protocol.wire.handshake import Lane
 from ..protocol.delivery import Identity
-from ..protocol.machine import PeerMachine
+from ..protocol.peer import PeerProtocol
 
 CONNECT_TIMEOUT = 4.0
 """Seconds within which another peer's machine must accept a connection. TCP has tried three times by then."""
@@ -24,8 +24,8 @@ MAX_CALLS = 256
 """The most calls that a peer takes at once. The coordinator repeats the others."""
 
 
-class Router(Actor[PeerMachine]):
-    """Runs a peer's `PeerMachine` on the network, and chooses the route of each connection that it asks for.
+class Router(Actor[PeerProtocol]):
+    """Runs a peer's `PeerProtocol` on the network, and chooses the route of each connection that it asks for.
 
     After a direct dial has failed, the next one to that peer goes through the coordinator. With `Welcome.relay` all do.
     ``process`` is the peer's `Hello.process`.
@@ -45,14 +45,14 @@ class Router(Actor[PeerMachine]):
             super().perform_other(effect)
 
     def _connect(self, effect: Connect) -> None:
-        assert self.machine is not None
+        assert self.protocol is not None
         callee = cast(Identity, effect.key)
         failed, failure = self._failures.pop(callee[0], (None, ""))
-        if self.machine.welcome.relay or failed == callee:
-            ask = f.AskRelay(self.machine.worker, self.process, *callee, failure)
+        if self.protocol.welcome.relay or failed == callee:
+            ask = f.AskRelay(self.protocol.worker, self.process, *callee, failure)
             self._dial_coordinator(ask, partial(self._on_asked, ask))
         else:
-            local = self.machine.welcome.transport != "tcp"
+            local = self.protocol.welcome.transport != "tcp"
             self.network.dial(effect.address, effect.name, _Direct(self), callee, local=local, patience=CONNECT_TIMEOUT)
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
@@ -71,13 +71,13 @@ class Router(Actor[PeerMachine]):
         self._failures[callee[0]] = callee, closed.reason
 
     def _is_call(self, link: Link, frame: f.Frame) -> bool:
-        return isinstance(frame, f.Call) and self.machine is not None and link is self.machine.link
+        return isinstance(frame, f.Call) and self.protocol is not None and link is self.protocol.link
 
     def _take(self, call: f.Call) -> None:
-        assert self.machine is not None
+        assert self.protocol is not None
         if call.number not in self._taking and len(self._taking) < MAX_CALLS:
             self._taking.add(call.number)
-            take = f.TakeCall(self.machine.worker, self.process, call.caller, call.number)
+            take = f.TakeCall(self.protocol.worker, self.process, call.caller, call.number)
             self._dial_coordinator(take, partial(self._on_taken, call))
 
     def _dial_coordinator(self, request: f.Frame, then: Callable[[Link | Closed], None]) -> None:

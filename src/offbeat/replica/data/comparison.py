@@ -71,7 +71,7 @@ class DataComparison:
         main = self._request(AskMainPass(*own.key))
         opening: Opening | None = main.opening
         if opening is not None and not main.is_over:
-            self._worker.has_other_data |= (own.length, own.order) != (opening.length, opening.order)
+            self._worker.status.has_other_data |= (own.length, own.order) != (opening.length, opening.order)
         return opening
 
     def begin(self, source: DataSource, opening: Opening, is_training: bool, may_help: bool) -> None:
@@ -86,7 +86,7 @@ class DataComparison:
             is_due = is_reference and known.again is not None and self._worker.now() >= known.again
             if not self._ranks.any(is_due):
                 return
-        if not self._worker.has_other_data:
+        if not self._worker.status.has_other_data:
             self.send(source, opening, may_help, is_reference)
 
     def send(self, source: DataSource, opening: Opening, may_help: bool = False, is_reference: bool = False) -> None:
@@ -110,7 +110,7 @@ class DataComparison:
             while answer.bulletin.is_doubted and is_served and not self._ranks.any(worker.now() > end):
                 worker.sleep(0.05)
                 answer = self._request(CheckIn())
-        worker.wants_sample = False
+        worker.status.wants_sample = False
 
     def _has_digests(self, source: DataSource, now: float) -> bool:
         """Whether a sample is to have any. A script may make a new data set or a list for each pass, and that is short.
@@ -125,7 +125,7 @@ class DataComparison:
 
     def tell_of_other_data(self) -> None:
         """Warn once if this helper has other data. A mark in its copy of the run keeps it from taking over unasked."""
-        if self._has_told or not self._worker.has_other_data:
+        if self._has_told or not self._worker.status.has_other_data:
             return
         self._has_told = True
         self._warn("other data", OTHER_DATA)

@@ -84,7 +84,7 @@ class HostClient:
     def refuse(self, text: str) -> NoReturn:
         """End the run at all workers, and raise `RunRefused`. ``text`` says what is wrong, and what to change."""
         refusal = RunRefused(f"worker {self._worker.terms.worker}: {text}")
-        self._worker.refusal = str(refusal)
+        self._worker.status.refusal = str(refusal)
         if self.is_joined:
             with suppress(LinkLost):
                 self.request(RefuseRun(text[:2000]))
@@ -112,7 +112,7 @@ class HostClient:
 
     def report_refusal(self, reason: str) -> None:
         """Tell the host's terminal, with the worker's next report, why this worker is about to raise an error."""
-        self._worker.report.warnings.append(f"it is refused, because {reason}")
+        self._worker.reporter.report.warnings.append(f"it is refused, because {reason}")
 
     def report_missed(self, what: str, is_lacking: bool = True) -> None:
         """Tell the terminals at once that the main worker has missed ``what``, such as a step or the end of an epoch.
@@ -137,7 +137,7 @@ class HostClient:
     def warn_host(self, kind: str, text: str) -> None:
         """Like `warn_once`, but the warning also goes to the host's terminal, with the worker's next report."""
         if kind not in self._logged and not self._alone:
-            self._worker.report.warnings.append(text[:2000])
+            self._worker.reporter.report.warnings.append(text[:2000])
         self.warn_once(kind, f"worker {self._worker.terms.worker}: {text}")
 
     def warn_once(self, kind: str, text: str) -> None:

@@ -11,19 +11,55 @@ import math
 import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager, closing
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
 from ...core.method import only_sends_gradients
 from ...runtime.protocol.accounts.minibatches import UNOPENED, Lease, PassKey
+from ...runtime.protocol.accounts.notes import MINIBATCH_SIZE, STEP_SIZE
 from ...runtime.protocol.accounts.requests import EndPass
 from ...runtime.worker.lease_book import Share, Stage, Ticket
 from ...shared_steps.script.interface import OwnStep
-from .indexed_pass import IndexedPass
+from .indexed_pass import IndexedPass, PassOrder
 from .orders import preserved
-from .pass_order import PassOrder
-from .read_ahead import ReadAhead
+from .passes import Passes, PassPlan
+from .sources import Batching, DataSource
+
+
+class ReadAhead[T]:
+    """An iterator whose next item can be seen before it is taken.
+
+    It reads an item early only for `peek`, and keeps any error of that until the item's turn.
+    """
+
+    def __init__(self, items: Iterator[T]) -> None:
+        self._items = items
+        self._next: list[T] = []
+        self._error: Exception | None = None  # also the end
+
+    def __iter__(self) -> Iterator[T]:
+        return self
+
+    def __next__(self) -> T:
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+        return self._next.pop() if self._next else next(self._items)
+
+    def peek(self) -> list[T]:
+        """A list with just the next item; empty if none follows, or if reading it has failed."""
+        if not self._next and self._error is None:
+            try:
+                self._next.append(next(self._items))
+            except Exception as error:  # of the script's own loader
+                self._error = error
+        return self._next
+
+    def close(self) -> None:
+        """Let go of the items, so that the processes of a loader end."""
+        self._items, self._next, self._error = iter(()), [], None
+
 
 MAX_WAIT = 60.0
 """Seconds for which a worker that got nothing of a pass waits for the next pass to begin, and for which the main
@@ -114,7 +150,7 @@ class LeasedPass:
         """Yield those of the loader's ``minibatches`` that the worker still holds, and mark each as begun."""
         passes = self.passes
         for minibatch in minibatches:
-            if self.worker.wants_sample and not self._has_answered and passes.running == 1:
+            if self.worker.status.wants_sample and not self._has_answered and passes.running == 1:
                 self._has_answered = True
                 passes.comparison.send(self.source, self.opening)
             passes.remind_host()
@@ -165,7 +201,7 @@ class LeasedPass:
             return True
         if (indices := self._next()) is None and not self._has_waited and self._ends_run:
             if self.worker.is_clocked:
-                self.passes.model.read_shipped(has_pass_ended=False)
+                self.passes.model.read_global_model(has_pass_ended=False)
             self._exhausted = None
             self._waits = True
             indices = self._next()
@@ -254,7 +290,7 @@ class LeasedPass:
         A late minibatch takes the position of the host's last answer. One that is early, because others have reserved
         all before it, goes no further than the run may have come since that answer.
         """
-        front = self.worker.front
+        front = self.worker.status.front
         opening = self.opening
         position = self._position(place)
         if front is None or front.series != opening.series or (front.key != opening.key and not opening.length):
@@ -303,7 +339,7 @@ class LeasedPass:
                 if not self._waits:
                     text = "has nothing left for this worker, which waits until others begin the next one"
                     passes.host.warn_once("wait", f"pass {self.opening.number} {text}")
-                with worker.waiting():
+                with worker.reporter.waiting():
                     worker.sleep(pause)
                 pause = min(2 * pause, 0.1 if self._waits else 1.0)
                 continue
@@ -359,3 +395,89 @@ class LeasedPass:
             self._other = OtherPass(key, self.worker.joins, other if is_same else None)
             self.plan.set_epoch(self.opening.number)
         return self._other.listing
+
+
+def sized_pass(passes: Passes, source: DataSource, key: PassKey, plan: PassPlan, share: Share) -> LeasedPass:
+    """Make the pass over ``source`` for a run with an invitation, whose machines may have their own ``batch_size``.
+
+    All of them list a pass in minibatches of one size, that of the first worker to ask, and lease those.
+
+    A smaller step than worker 0's has a `Passes.weight` below 1, so that an example counts the same on each machine. A
+    larger step keeps the weight 1, because a higher learning rate than the script's might diverge.
+    """
+    if (batching := source.batching) is None:
+        return LeasedPass(IndexedPass(passes, source, key, plan), share)
+    own = batching.size
+    size = passes.notes.agree(MINIBATCH_SIZE.of(batching.examples), own) or own
+    reference = passes.notes.agree(STEP_SIZE.of(batching.examples), own) or own
+    weight = min(1.0, own / reference)  # also at worker 0, which may be a guest that has taken the run over
+    if weight < 1:
+        passes.host.warn_once(
+            "weight",
+            f"a step has {own} examples at this worker and {reference} at the run's first, so it counts {weight:.3g} times "
+            "as much: its gradient or its learning rate is scaled down",
+        )
+    if size == own:
+        return LeasedPass(IndexedPass(passes, source, key, plan), share, weight)
+    return ResizedPass(IndexedPass(passes, batching.resized(size), key, plan), share, weight, source, batching, size)
+
+
+class ResizedPass(LeasedPass):
+    """The pass of a worker whose steps have another number of examples than the run's minibatches.
+
+    It leases minibatches of ``size`` examples, and regroups their examples into the steps of its own ``source``. A
+    lease counts as used with the step that has its last example, so a crash loses none. Positions count the worker's
+    own steps.
+    """
+
+    def __init__(
+        self, indexed: IndexedPass, share: Share, weight: float, source: DataSource, batching: Batching, size: int
+    ) -> None:
+        super().__init__(indexed, share, weight)
+        self.own = source
+        self.batching = batching
+        self.size = size
+        self._examples: deque[tuple[Any, Ticket, int]] = deque()  # leased, each with how many of its lease follow it
+
+    @contextmanager
+    def opened(self, skip: int) -> Iterator[None]:
+        self.worker.book.per_step = self.batching.size / self.size
+        try:
+            with super().opened(skip * self.batching.size // self.size):
+                yield
+        finally:
+            self.worker.book.per_step = None
+            self.worker.book.move([ticket for _, ticket, _ in self._examples], Stage.VOID)
+
+    def _load(self) -> Iterator[Any]:
+        return self.own.load(self)
+
+    def _next(self) -> list[Any] | None:
+        """Lease until there are examples for one of this worker's steps. Returns their indices; None at the end."""
+        count = self.batching.size
+        examples = self._examples
+        while True:
+            while examples and examples[0][1].stage is Stage.VOID:
+                examples.popleft()
+            if len(examples) >= count or (leased := self._lease()) is None:
+                break
+            ticket, indices = leased
+            examples.extend((index, ticket, len(indices) - 1 - k) for k, index in enumerate(indices))
+        taken = [examples.popleft() for _ in range(min(count, len(examples)))]
+        complete = [ticket for _, ticket, rest in taken if not rest]
+        indices = self.batching.step_of([index for index, _, _ in taken])
+        if not indices or self.own.too_small(indices):
+            for ticket in complete:
+                self.worker.book.begin(ticket, self.share)
+            return None
+        _, last, rest = taken[-1]
+        self.loading.append(Loading(last, complete, indices, self._place_of(last.lease, rest)))
+        return indices
+
+    def _place_of(self, lease: Lease, rest: int = 0) -> Lease:
+        """The index of this worker's step that ends ``rest`` examples before the end of a leased minibatch."""
+        examples = min((lease.minibatch + 1) * self.size, self.batching.examples) - rest
+        return lease._replace(minibatch=math.ceil(examples / self.batching.size) - 1)
+
+    def _position(self, place: Lease) -> int:
+        return place.number * (self.own.length or 0) + place.minibatch + 1

@@ -16,10 +16,9 @@ from torch.utils._pytree import tree_leaves
 
 from ...runtime.protocol.accounts.minibatches import Lease, PassKey
 from ...runtime.protocol.accounts.samples import Sample
-from .indexed_pass import IndexedPass
+from .indexed_pass import IndexedPass, StreamOrder
 from .leased_pass import LeasedPass
 from .orders import Order, digest
-from .pass_order import StreamOrder
 from .passes import Passes, PassPlan
 from .sources import DataSource, StreamSource
 

@@ -7,16 +7,13 @@ joins late, or resumes from a checkpoint of its own, must not begin at 0, so its
 
 from collections.abc import Callable, Iterator
 
-from ...runtime.protocol.accounts.done import Done
-from ...runtime.protocol.accounts.minibatches import COUNTED, PassKey
-from ...runtime.protocol.accounts.note_table import LOADED, MAIN_EPOCH
-from ...runtime.protocol.accounts.note_values import LoadMarks
+from ...runtime.protocol.accounts.minibatches import COUNTED, Done, PassKey
+from ...runtime.protocol.accounts.notes import LOADED, MAIN_EPOCH, LoadMarks
 from ...runtime.worker.run_notes import RunNotes
 from ..exit import ExitGuard
 from ..model_sync import ModelSync
-from .cursor import Cursor, tolerance
 from .host_client import HostClient
-from .run_length import RunLength
+from .position import Cursor, RunLength, tolerance
 
 
 class PassNumbering:

@@ -6,34 +6,77 @@ and all workers up to it, from 1 on.
 
 import math
 import weakref
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
 from ...runtime.protocol.accounts.minibatches import Lease, Opening, PassKey
-from ...runtime.protocol.accounts.note_values import LoadMarks
+from ...runtime.protocol.accounts.notes import LoadMarks
 from ...runtime.protocol.accounts.requests import KeepLast
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.driver import Driver
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.ranks import RankGroup
 from ...runtime.worker.run_notes import RunNotes
+from ...shared_steps.script.micro_batches import StepPart
 from ...shared_steps.script.packing import KnownClasses
 from ..exit import ExitGuard
-from ..guesses.own_checkpoint import UNNAMED_EPOCH
+from ..guesses.own_progress import UNNAMED_EPOCH
 from ..guesses.skips import Skips
 from ..model_sync import ModelSync
-from .attendance import Attendance
 from .comparison import DataComparison
-from .cursor import Cursor
-from .dummy_steps import Fillers
 from .host_client import HostClient
 from .numbering import PassNumbering
 from .origins import RunOrigins
-from .run_length import RunLength
+from .position import Attendance, Cursor, Fillers, RunLength
 from .sources import Clones
-from .totals import StepTotals
+
+UNREAD = 256
+"""How many numbers of one name may wait on their device. Reading one waits for that device."""
+
+
+class StepTotals:
+    """Adds up the numbers that a script has recorded in the steps that its worker has taken in the pass ``key``.
+
+    A shared step counts at the main worker, with the records of the helpers whose gradients it has. So the totals of
+    all workers have each micro-batch once, however often it was computed.
+    """
+
+    def __init__(self, key: PassKey) -> None:
+        self.key = key
+        self.steps = 0
+        self._numbers = defaultdict[str, list[Tensor | float]](list)
+
+    def add(self, part: StepPart, with_records: bool = True) -> None:
+        """Add a step that the script is done with."""
+        if part.takes_step:
+            self.steps += 1
+            for name in part.records.keys() | part.received.keys() if with_records else ():
+                self._numbers[name] += [*part.records.get(name, ()), *part.received.get(name, ())]
+                if len(self._numbers[name]) > UNREAD:
+                    self._numbers[name] = [self.total(name)]
+
+    def total(self, name: str) -> float:
+        return sum(map(float, self._numbers.get(name, ())), 0.0)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The totals as a checkpoint stores them."""
+        return {
+            "pass": tuple(self.key),
+            "steps": self.steps,
+            "totals": {name: self.total(name) for name in self._numbers},
+        }
+
+    @classmethod
+    def from_state_dict(cls, state: dict[str, Any]) -> StepTotals:
+        totals = cls(PassKey(*state["pass"]))
+        totals.steps = state["steps"]
+        totals._numbers.update({name: [total] for name, total in state["totals"].items()})
+        return totals
+
 
 ACCUMULATES = (
     "its script takes one step for {0} minibatches. global_step, every and max_steps count these minibatches, and a worker "
@@ -185,12 +228,12 @@ class Passes:
     @property
     def is_leading(self) -> bool:
         """Whether this is the main worker of shared steps, which takes all steps of the run."""
-        return self.worker.owns_run
+        return self.worker.status.owns_run
 
     @property
     def takes_whole_steps(self) -> bool:
         """Whether this worker takes steps of its own, which the host adds to the model as in local SGD."""
-        return self.worker.adds_to_model and not self.is_leading
+        return self.worker.status.adds_to_model and not self.is_leading
 
     @property
     def has_missed_steps(self) -> bool:
@@ -243,7 +286,7 @@ class Passes:
     def show_end(self, has_trained: bool) -> None:
         """After a complete pass, load the run's current model."""
         with self.guard.driving():
-            self.model.show_shipped(ends_pass=not self.running, has_trained=has_trained)
+            self.model.show_global_model(ends_pass=not self.running, has_trained=has_trained)
             self.ended = True
         if has_trained and self.numbering.counted and self.host.is_joined:
             self.numbering.detect_own_checkpoint()  # tells the run what was loaded, before the script can save an epoch

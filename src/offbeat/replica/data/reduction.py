@@ -13,12 +13,12 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from ...runtime.protocol.accounts.epoch_sums import LIMIT, MAX_NUMBERS, Part, Whole
 from ...runtime.protocol.accounts.minibatches import COUNTED, PassKey
 from ...runtime.protocol.accounts.requests import AddPart, PassBarrier
+from ...runtime.protocol.accounts.sums import LIMIT, MAX_NUMBERS, Part, Whole
 from ...runtime.worker.lease_book import Share
-from ..excerpt import excerpt
 from ..per_worker import is_meant
+from ..script_objects import excerpt
 from .passes import Passes
 
 Reduction = Literal["sum", "mean"]
@@ -198,7 +198,7 @@ def await_main(passes: Passes) -> bool:
     while passes.host.request(request).is_closed and not passes.guard.terminating():
         if worker.now() > end:
             return False
-        with worker.waiting():
+        with worker.reporter.waiting():
             worker.sleep(pause)
         pause = min(1.2 * pause, LONGEST_PAUSE)
     return True

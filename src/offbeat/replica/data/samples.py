@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from ...runtime.protocol.accounts.jobs import SUMS, Fingerprint
 from ...runtime.protocol.accounts.samples import EXACT, ROUNDED, SINGLES, Column, Sample
 from ...runtime.worker.fingerprints import digests_of, fields_of, fingerprint_of
-from .generators import GeneratorStates, RandomSource, generators_of
+from .orders import GeneratorStates, RandomSource, generators_of
 
 FIELDS = 8
 """How many fields of an example are compared separately."""

@@ -8,12 +8,10 @@ which in a script with passes is before its first minibatch.
 import math
 from typing import Any, cast
 
-from ...runtime.protocol.accounts.note_table import START_SETTINGS, UNREGISTERED_LRS
-from ...runtime.protocol.accounts.note_values import PassLRs, Settings
-from .following import advance, rewind, steps_taken
+from ...runtime.protocol.accounts.notes import START_SETTINGS, UNREGISTERED_LRS, PassLRs, Settings
+from .learning_rates import Group, RunLRs
 from .passes import Passes
-from .rates import Group, RunRates
-from .schedulers import Schedulers
+from .schedulers import Schedulers, advance, rewind, steps_taken
 
 SETTINGS = "weight_decay", "momentum", "betas", "eps", "dampening", "nesterov", "amsgrad", "alpha", "rho", "maximize"
 """The entries of a group that are compared besides its learning rate.
@@ -29,7 +27,7 @@ CYCLED = "momentum", "betas"
 class RunSettings:
     """Compares the settings of a replica's ``optimizer`` with the run's, and takes the run's or refuses the worker."""
 
-    def __init__(self, optimizer: Any, passes: Passes, lrs: RunRates, schedulers: Schedulers) -> None:
+    def __init__(self, optimizer: Any, passes: Passes, lrs: RunLRs, schedulers: Schedulers) -> None:
         self.optimizer = optimizer
         self.passes = passes
         self.lrs = lrs
@@ -137,9 +135,9 @@ class RunSettings:
                 self.passes.host.report_refusal(text)
                 raise ValueError(f"worker {self.passes.worker.terms.worker}: {text}")
         is_scheduled = any(lr is not None for lr in own["initial rates"] + run["initial rates"])
-        is_set_since = self.passes.worker.shared_rates is not None or self._current_lrs() != own["rates"]
+        is_set_since = self.passes.worker.status.shared_lrs is not None or self._current_lrs() != own["rates"]
         if is_scheduled or is_set_since or None in own["rates"] + run["rates"]:
-            return []  # `RunRates` shares what scripts set
+            return []  # `RunLRs` shares what scripts set
         now = cast(list[float], own["rates"])
         due = cast(list[float], run["rates"])
         pairs = [(ours, theirs) for ours, theirs in zip(now, due, strict=True) if not _is_same(ours, theirs)]

@@ -7,31 +7,60 @@ A script that draws its own minibatches has `require_same` check its data instea
 """
 
 import math
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing, nullcontext
 from itertools import islice
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
-from ...core.copies import copy_of
+from ...core.tree import copy_of
 from ...overlay.workers import own_data
-from ...runtime.protocol.accounts.minibatches import PassKey
+from ...runtime.protocol.accounts.minibatches import Opening, PassKey
+from ...runtime.protocol.accounts.notes import DRAWN_DATA
+from ...runtime.worker.fingerprints import fields_of, fingerprint_of
 from ...runtime.worker.lease_book import Share
-from ...shared_steps.script.micro_batches import MicroBatches
-from ...shared_steps.script.part import StepPart, whole_step
+from ...shared_steps.script.micro_batches import MicroBatches, StepPart, whole_step
 from ...shared_steps.script.steps import SharedSteps
-from .bystander_pass import BystanderPass
-from .generators import generators_of
+from .data_state import LoaderState
 from .helped_pass import HelpedPass
 from .indexed_pass import IndexedPass
-from .leased_pass import LeasedPass
+from .leased_pass import LeasedPass, ResizedPass, sized_pass
 from .leased_stream import IndexedStream, LeasedStream
-from .loader_state import LoaderState
+from .orders import generators_of
 from .passes import Passes, PassPlan
-from .resized_pass import ResizedPass, sized_pass
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource
+
+
+class BystanderPass:
+    """A pass in which a helper with other data than the run's can do nothing, such as an evaluation.
+
+    It leases no minibatch, and leaves the whole pass ``key`` to the other workers. A script may fail after an empty
+    loop, so it gets the ``first_item`` of its own data, which `Replica.reduce` leaves out. The pass ends where it
+    begins, at the position ``first``.
+    """
+
+    done = 0
+
+    def __init__(self, key: PassKey, first: int, first_item: Callable[[], list[Any]]) -> None:
+        self.opening = Opening(*key, None, "")
+        self.first = self.end = first
+        self._first_item = first_item
+
+    def items(self, skip: int, share: Share) -> Generator[Any]:
+        """Yield the one item that keeps the script's loop from being empty. It counts as a stray in ``share``."""
+        share.strays += 1
+        yield from self._first_item()
+
+    def has_more(self) -> bool:
+        """False, because no minibatch of the run goes to this worker."""
+        return False
+
+    def is_cut(self) -> bool:
+        """False, because this worker does not know where the training ends."""
+        return False
 
 
 class Shard[T]:
@@ -166,7 +195,7 @@ class Shard[T]:
     def _open(self, key: PassKey, plan: PassPlan, skip: int, share: Share) -> Generator[Any]:
         """Choose the kind of pass that suits the data and this worker, set `current_pass`, and return its items."""
         passes, source = self._passes, self._source
-        if passes.worker.has_other_data and not plan.may_share:
+        if passes.worker.status.has_other_data and not plan.may_share:
             self.current_pass = BystanderPass(key, passes.first(plan), self._first_item)
             return self.current_pass.items(skip, share)
         leased: LeasedPass
@@ -252,7 +281,7 @@ class Shard[T]:
             if is_training:
                 length = source.length if isinstance(source, DataSource) else None
                 first = current.first if length is None or plan.first is not None else key.number * length
-                if isinstance(current, IndexedPass) and passes.worker.has_other_data:
+                if isinstance(current, IndexedPass) and passes.worker.status.has_other_data:
                     first, length = current.first, current.opening.length
                 passes.note_beginning(key, first, length, skip, plan.is_whole_run)
             with closing(items):
@@ -302,3 +331,41 @@ def _source(data: Any, accumulate: int | None, most: int | None, passes: Passes)
     else:
         source = SequenceSource(data, passes.ranks)
     return source if accumulate is None else AccumulatedSource(source, accumulate, most)
+
+
+FIELDS = 16
+"""How many entries of the data are compared separately."""
+
+
+def require_same(data: Any, passes: Passes) -> None:
+    """Check the ``data`` from which a script draws its own minibatches: see `Replica.steps`.
+
+    Raises:
+        ValueError: They differ from those of the first worker that has passed any, or cannot be compared.
+    """
+    terms = passes.worker.terms
+    if data is None:
+        if terms.has_invitation and terms.worker >= terms.workers:
+            passes.host.warn_host(
+                "data", "the data that it draws itself are not compared: pass them to replica.steps(count, data=)"
+            )
+        return
+    _check_types(data)
+    if passes.alone:
+        return
+    own = [fingerprint_of(field) for field in fields_of(data, FIELDS)]
+    run = passes.notes.agree(DRAWN_DATA, own) or own
+    if len(own) != len(run) or not all(ours.matches(theirs) for ours, theirs in zip(own, run, strict=True)):
+        passes.host.report_refusal("its data differ from the run's")
+        raise ValueError(
+            "steps: the data differ from those of the run's first worker: copy the same files to all machines"
+        )
+
+
+def _check_types(data: Any) -> None:
+    """Refuse an object such as a loader, whose attributes are not its examples."""
+    if isinstance(data, Mapping | list | tuple):
+        for item in data.values() if isinstance(data, Mapping) else data:
+            _check_types(item)
+    elif not (isinstance(data, Tensor | str | bytes | int | float) or hasattr(data, "__array_interface__")):
+        raise ValueError(f"steps: data has a {type(data).__name__}: pass tensors, arrays, texts or numbers")

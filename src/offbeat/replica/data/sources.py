@@ -23,8 +23,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ..._base.porting import FROM_DDP
 from ...runtime.protocol.accounts.samples import Sample
 from ...runtime.worker.ranks import RankGroup
-from .generators import GeneratorStates, generators_of
-from .orders import Order, digest
+from .orders import GeneratorStates, Order, digest, generators_of
 from .samples import owners_of, sample_of
 
 WorkerInit = Callable[[int], None]

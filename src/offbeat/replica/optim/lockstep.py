@@ -21,9 +21,8 @@ from ..._base.log import WORKER
 from ...core.descent import Tempo
 from ...kernels.vector import Vector, dense
 from ...model.layout import local
-from .momentum import Setting
+from .inspection import Setting, counting_entries, layout_of, load_state
 from .optimizer import OptimizerBinding
-from .state import counting_entries, layout_of, load_state
 
 SCHEDULED = tuple(map(Setting.named, ("lr", "momentum", "betas[0]", "betas[1]", "weight_decay")))
 """The settings that schedules change."""
@@ -91,7 +90,7 @@ class OptimizerLockstep:
     def settings(self, like: Tensor) -> Tensor:
         binding = self._binding
         if binding.rule is None:
-            self._own = [0.0 if binding.dial is None else binding.lr * binding.tempo.rate]
+            self._own = [0.0 if binding.dial is None else binding.lr * binding.tempo.lr_factor]
         else:
             groups = binding.given.param_groups
             self._own = [float(setting.read(groups[number])) for number, setting in self._places]

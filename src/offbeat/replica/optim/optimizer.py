@@ -6,7 +6,8 @@ which settings are then in force, and what to change if the script and the metho
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import fields
 from typing import Any
 
 import torch
@@ -14,21 +15,22 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
+from ...auto.choice import Automatic
 from ...core.adaptation import OptimizerKind, adapted
-from ...core.descent import Rule, Tempo
-from ...core.groups import Settings, form_difference, with_settings
+from ...core.clocked import ClockedMethod
+from ...core.descent import Rule, Settings, Tempo, form_difference, with_settings
+from ...core.lr import Dial, dial_of, local_rule, lr_of, parts_of, with_lr
 from ...core.method import Method
-from ...core.rates import Dial, dial_of, parts_of, rate_of, with_rate
 from ...core.schedule import Schedule
-from ...core.server_optimizer import server_rule, with_server_rule
-from ...model.fused import with_fused_rule
-from ...model.optimizer import rule_of, settings_of
+from ...core.server_optimizer import ServerOptimizer, server_rule, with_server_rule
+from ...core.values import brief
+from ...model.optimizer import rule_of, settings_of, with_fused_rule
 from ...model.parameters import Parameters
-from ...runtime.worker.driver import NO_REMARKS, Terms
+from ...runtime.worker.driver import Terms
+from ...runtime.worker.reports import NO_REMARKS
 from ..edits import StepMonitor
-from .combined import CombinedOptimizer
+from .inspection import CombinedOptimizer, is_torchs, name_of
 from .masters import MasterWeights
-from .naming import is_torchs
 from .user_rule import UserRule, has_lrs, takes_rule, with_user_optimizer
 
 BEGUN_WITHOUT = "the run has begun without the settings of this optimizer: leave it out, or start a new run"
@@ -75,7 +77,7 @@ class OptionalOptimizer:
                 "use a method whose workers take the steps, such as LocalSGD"
             )
         inner = parts_of(method)[-1]
-        group, own, default = self.optimizer.param_groups[0], rate_of(method), rate_of(type(inner)())
+        group, own, default = self.optimizer.param_groups[0], lr_of(method), lr_of(type(inner)())
         lr = float(group.get("initial_lr", group["lr"]))
         if not isinstance(own, Schedule) and own not in (default, lr):
             raise ValueError(
@@ -163,10 +165,10 @@ class OptimizerBinding:
                     raise
                 if math.isnan(self.lr):
                     WORKER.warning(self.optional.explain_unused(method, str(error)))
-        if math.isnan(self.lr) and (lr := rate_of(method)) is not None:
+        if math.isnan(self.lr) and (lr := lr_of(method)) is not None:
             self.lr = float(lr(0)) if isinstance(lr, Schedule) else float(lr)
             self.dial = dial_of(method)
-        return with_fused_rule(method if self.dial is None else with_rate(method, self.dial), self.flat)
+        return with_fused_rule(method if self.dial is None else with_lr(method, self.dial), self.flat)
 
     def _served_by(self, method: Method) -> Rule:
         """The rule by which the server of ``method`` steps. Raises ``ValueError`` unless it is the optimizer's."""
@@ -209,15 +211,15 @@ class OptimizerBinding:
             settings = [list(row) for row in self.settings_at_tempo()]
             if settings != self.numbers.settings:
                 with_settings(self.served, settings)  # here an error reaches the script
-                self.numbers = self.numbers._replace(rate=settings[0][0], settings=settings)
+                self.numbers = self.numbers._replace(lr=settings[0][0], settings=settings)
         elif self.rule is None:
             is_set = self._set_lr(groups, method)
-            if is_set or (tempo.rate != 1 and self.numbers.rate is None):
+            if is_set or (tempo.lr_factor != 1 and self.numbers.lr is None):
                 if self.dial is None:
-                    raise ValueError(NO_LR_TO_SCALE.format(tempo.rate, type(method).__name__))
-                self.dial.value = rate = self.lr * tempo.rate
+                    raise ValueError(NO_LR_TO_SCALE.format(tempo.lr_factor, type(method).__name__))
+                self.dial.value = rate = self.lr * tempo.lr_factor
                 is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
-                self.numbers = self.numbers._replace(rate=rate, scheduled=self.given is None and is_own)
+                self.numbers = self.numbers._replace(lr=rate, scheduled=self.given is None and is_own)
 
     def settings_at_tempo(self) -> list[Settings]:
         """Those of each group of the script's optimizer, as a server is to use them."""
@@ -318,3 +320,103 @@ def needs_gradients(method: Method, given: bool) -> str:
             "such as LocalSGD"
         )
     return f"{kind} steps by a rule of its own here: to take the steps yourself, create the Replica with optimizer=..."
+
+
+SETTINGS = "lr", "momentum", "nesterov", "betas", "eps", "weight_decay"
+UNASKED = ". That adapts it to the number of workers, which --no-adapt turns off"
+NO_EFFECT = "--adapt has no effect: {} has its own way to make up for the number of workers"
+
+
+def dropped_setting(named: Method, binding: OptimizerBinding, typed: Collection[str]) -> str:
+    """A message if the user has given the method a setting that the script's optimizer replaces with another value.
+
+    ``typed`` are the settings on the command line, which count even if they have their default values.
+    """
+    if binding.rule is None and binding.served is None:
+        return ""
+    group, optimizer = binding.given.param_groups[0], type(binding.given).__name__
+    theirs = {name: group.get("initial_lr", group.get("lr")) if name == "lr" else group.get(name) for name in SETTINGS}
+    for name, value in _chosen_settings(named, typed):
+        if name == "rule":
+            if value not in {kind.__name__ for kind in type(binding.given).__mro__}:
+                return (
+                    f"{named.name} is given the rule {value}, and the script's {optimizer} takes its place: leave out the "
+                    "method's rule, and choose the optimizer in the script"
+                )
+        elif not _is_equal(value, theirs[name]):
+            has = "no such setting" if theirs[name] is None else repr(theirs[name])
+            cure = "use --gain" if name == "lr" else "make them equal"
+            return (
+                f"{named.name} has {name} = {value!r}, and the script's {optimizer}, which takes its place, has {has}: "
+                f"remove the method's setting, and set it in the script or {cure}"
+            )
+    return ""
+
+
+def _chosen_settings(method: Method, typed: Collection[str]) -> Iterator[tuple[str, Any]]:
+    """The settings of the method's own optimizer that are not its defaults, or are ``typed``."""
+    rule = local_rule(method) or server_rule(method)
+    if rule is None:  # `with_server_rule` has compared those that are not the defaults
+        inner = parts_of(method)[-1]
+        yield from ((name, getattr(inner, name)) for name in typed if name != "eps" and hasattr(inner, name))
+        return
+    given = (f.default for part in parts_of(method) for f in fields(part) if isinstance(f.default, Rule | Method))
+    defaults = [each if isinstance(each, Rule) else local_rule(each) for each in given]
+    default = rule if rule in defaults else next((each for each in defaults if type(each) is type(rule)), None)
+    if default is None and hasattr(rule, "weight_decay"):  # a `Grouped` has no settings of its own to compare
+        yield "rule", type(rule).__name__
+    for f in fields(rule) if hasattr(rule, "weight_decay") else ():
+        if f.name in SETTINGS and (f.name in typed or getattr(rule, f.name) != getattr(default, f.name, f.default)):
+            yield f.name, getattr(rule, f.name)
+
+
+def _is_equal(ours: Any, theirs: Any) -> bool:
+    if isinstance(ours, tuple):
+        return isinstance(theirs, tuple | list) and len(ours) == len(theirs) and all(map(_is_equal, ours, theirs))
+    return isinstance(ours, int | float) and theirs is not None and math.isclose(ours, float(theirs), rel_tol=1e-6)
+
+
+def in_force(method: Method, binding: OptimizerBinding) -> str:
+    """Which optimizer takes the steps of a named ``method``; empty if that is not worth a line."""
+    tempo = binding.tempo
+    if tempo == Tempo() and isinstance(method, Automatic | ClockedMethod):
+        return ""
+    if binding.rule is None and binding.served is None:
+        rule = local_rule(method) or server_rule(method)
+        text = f"{_inner(method).name} takes the steps" if rule is None else f"the optimizer is {brief(rule)}"
+    else:
+        text = f"the optimizer is the script's {name_of(binding.given)}"
+    changes = []
+    if tempo.lr_factor != 1:
+        limit = "up to " * (tempo.lr_factor > binding.gain)  # after a ramp
+        lr = f" ({own * tempo.lr_factor:.3g})" if (own := _initial_lr(binding)) else ""
+        changes.append(f"{limit}{tempo.lr_factor:.3g} times the learning rate{lr}")
+    if tempo.size != 1:
+        changes.append(f"its momentum to the power of {tempo.size:g}")
+    is_unasked = changes and binding.adapts is None and tempo != Tempo(binding.gain)
+    return text + (f", with {' and '.join(changes)}" if changes else "") + UNASKED * bool(is_unasked)
+
+
+def _initial_lr(binding: OptimizerBinding) -> float | None:
+    """The learning rate that the script has given its optimizer's first group, before any schedule."""
+    if binding.rule is None and binding.served is None:
+        return None
+    group = binding.given.param_groups[0]
+    lr = group.get("max_lr", group.get("initial_lr", group.get("lr")))
+    return None if lr is None else float(lr)
+
+
+def caveat(method: Method) -> str:
+    """How the ``method`` differs from its paper with the script's optimizer; empty if it does not."""
+    return method.method.caveat(method.rule) if isinstance(method, ServerOptimizer) else ""
+
+
+def outlook(method: Method, binding: OptimizerBinding, workers: int | None) -> str:
+    """A message if ``--adapt`` changes nothing for these ``workers``. None: several, whose number is not known yet."""
+    is_idle = binding.adapts and workers != 1 and method.combines is None
+    return NO_EFFECT.format(method.name) if is_idle and not (binding.rule is None and binding.served is None) else ""
+
+
+def _inner(method: Method) -> Method:
+    """The method by the name that its user knows."""
+    return method.method if isinstance(method, ServerOptimizer) else method

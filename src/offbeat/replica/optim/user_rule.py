@@ -11,19 +11,18 @@ import torch
 from torch import Tensor
 
 from ...core.descent import Rule, Tempo, count
+from ...core.lr import local_rule, with_rule
 from ...core.method import Method, ServerMethod
-from ...core.rates import local_rule, with_rule
 from ...core.server import ParameterServer
-from ...core.signatures import signature_of
 from ...core.tree import leaves
-from ...kernels import heap
+from ...core.values import signature_of
+from ...kernels import pages
 from ...kernels.vector import dense, is_large
 from ...model.layout import local
 from ...model.optimizer import require_parameters
 from ...model.parameters import Parameters
 from ..edits import StepMonitor
-from .combined import CombinedOptimizer
-from .naming import is_torchs
+from .inspection import CombinedOptimizer, is_torchs
 
 IN_MODEL = torch.empty(0)
 """Stands for a gradient that stays in the model: see `UserRule.direct`."""
@@ -55,7 +54,7 @@ class RuleCache:
     absent: Sequence[int] = ()
     """The parameters for which no worker has a gradient in the next step of all-reduce."""
     clips: dict[Hashable, Callable[[], object]] = field(default_factory=dict)
-    """What a library does to the gradients before that step: see `Harness.clips_mean`."""
+    """What a library does to the gradients before that step: see `integrations.trainers.steps_on_mean`."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -143,12 +142,12 @@ class UserRule(Rule):
             flat.release(x, self.in_place)
             self.take_with(g)
             moved = flat.read()
-        if (lr := self.present_rate()) != cache.lr:  # making new tensors at each step would cost more than adding them
+        if (lr := self.present_lr()) != cache.lr:  # making new tensors at each step would cost more than adding them
             cache.lr, cache.increments = lr, (count(x) + 1, count(x) + lr)
         one, increment = cache.increments
         return UserRuleState(state.step + one, state.rates + increment, state.resets, ()), moved
 
-    def present_rate(self) -> float:
+    def present_lr(self) -> float:
         """The script's learning rate, or 1 if it has none: methods only compare the learning rates of steps with each
         other."""
         given = self.optimizer.param_groups[0].get("lr")
@@ -169,7 +168,7 @@ class UserRule(Rule):
             if int(state.resets) != int(cache.resets):
                 self.optimizer.state.clear()
                 if is_large(len(self.flat.held)):
-                    heap.trim()
+                    pages.trim_heap()
             cache.resets = state.resets
         if state.loaded is not cache.loaded:
             self._load(state.loaded)

@@ -6,21 +6,22 @@ import re
 from collections.abc import Hashable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, SupportsFloat, cast
+from typing import Any, NamedTuple, SupportsFloat, cast
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..._base.log import WORKER
+from ..._base.machine import memory, memory_in_use
 from ..._base.porting import is_ported
 from ..._base.throughput import tuning_header
 from ...auto.choice import Automatic
 from ...core.clocked import ClockedMethod
 from ...core.descent import Tempo
 from ...core.loops import Gradient
-from ...core.method import GradientServer, Method
-from ...core.rates import local_rule
+from ...core.lr import local_rule
+from ...core.method import GradientServer, Method, ServerMethod
 from ...core.server_optimizer import served_with
 from ...core.tree import finite, version
 from ...entry import NO_METHOD
@@ -29,10 +30,12 @@ from ...names import read
 from ...parameter_server.server import set_numbers
 from ...parameter_server.standalone import Standalone
 from ...runtime.protocol.accounts.leases import Leases
+from ...runtime.protocol.hosting.needs import Needs, amount, worker_copies
 from ...runtime.protocol.wire.frames import Progress
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.describe import Introduction
-from ...runtime.worker.driver import NO_REMARKS, Conduct, Farewell, Remarks, Terms
+from ...runtime.worker.driver import Conduct, ScriptObserver, Terms
+from ...runtime.worker.reports import NO_REMARKS, Farewell, Remarks
 from ...simulator.driven import DrivenSimulation
 from ...simulator.gradients import GradientResult
 from ...simulator.run import Run
@@ -41,10 +44,55 @@ from ...tensors.values import overlaid
 from ..models import ONE_MODEL
 from ..optim.optimizer import OptimizerBinding
 from .folder import SimulationOrder, SimulationStatus
-from .memory import SimulatedNeeds
-from .optimizer_states import OptimizerStates
 from .record import ScriptRecord
-from .rule import SimulatedRule
+from .rule import OptimizerStates, SimulatedRule
+
+WORKING_COPIES = 16
+"""Vectors beside the states: the first and the best model, the sums for the trace, and the terms of a handler."""
+
+
+class SimulatedNeeds(NamedTuple):
+    """An estimate of the main memory that simulated workers need besides the script's own, in bytes."""
+
+    shared: int
+    per_worker: int
+    workers: int
+
+    @classmethod
+    def of(cls, method: Method, binding: OptimizerBinding, workers: int) -> SimulatedNeeds:
+        """An estimate for ``workers`` workers of ``method``, which the ``binding`` has given the script's optimizer."""
+        size, dtype = sum(binding.flat.sizes), binding.flat.dtype
+        vector = size * dtype.itemsize
+        method = method.adding() if isinstance(method, Automatic) and workers > 1 else method
+        if binding.rule is not None:
+            slots = binding.rule.slot_count()
+        else:
+            slots = 0 if (rule := local_rule(method)) is None else len(rule.slots(rule.init(torch.zeros(2))))
+        is_shared = method.has_one_model and binding.rule is not None  # see `SimulatedRule`
+        own = worker_copies(method) + (0 if is_shared else 1 + slots)
+        server = Needs.of(method, size, dtype, 0) if isinstance(method, ServerMethod) else Needs(vector, 0, 0, 0)
+        return cls(server.shared + WORKING_COPIES * vector, server.per_worker + own * vector, workers)
+
+    @property
+    def total(self) -> int:
+        return self.shared + self.workers * self.per_worker
+
+    def __str__(self) -> str:
+        who = f"{self.workers:,} workers need" if self.workers > 1 else "1 worker needs"
+        each = f" ({amount(self.per_worker)} for each)" if self.workers > 1 else ""
+        return f"{who} about {amount(self.total)} of main memory{each}, beside that of the script"
+
+    def require(self, gigabytes: float | None) -> None:
+        """Raise ``ValueError`` unless they fit into these ``gigabytes``, or for None into the machine or container."""
+        limit = memory() if gigabytes is None else 1e9 * gigabytes
+        if self.total <= (free := limit - memory_in_use()):
+            return
+        fitting = int((free - self.shared) // max(1, self.per_worker))
+        cure = f"Simulate at most {fitting:,}" if fitting > 0 else "Train fewer parameters"
+        raise ValueError(
+            f"{self}, and {amount(max(0, free))} of {amount(limit)} are left. {cure}, or set another limit with --memory"
+        )
+
 
 WHOLE_STEPS = (
     "this simulates whole steps (local SGD). A launched run of this script would share its steps, and train about the "
@@ -52,7 +100,7 @@ WHOLE_STEPS = (
 )
 
 
-class SimulatedWorkers(Standalone):
+class SimulatedWorkers(Standalone, ScriptObserver):
     """A `Driver` for all workers of a simulated run, which gives each step of the script to the one that is due.
 
     `node`, `request` and `x` are those of that worker. The rest of the replica sees the only worker of a run without a
@@ -128,8 +176,8 @@ class SimulatedWorkers(Standalone):
     # what the replica asks
 
     @property
-    def is_clocked(self) -> bool:
-        return False  # no worker's parameters are the run's model
+    def observer(self) -> ScriptObserver:
+        return self
 
     @property
     def size(self) -> int:
@@ -166,7 +214,7 @@ class SimulatedWorkers(Standalone):
         try:
             g = self._account(g, is_finite)
         except Diverged as diverged:  # whole steps go back to an earlier model, and other methods end
-            error, self.nonfinite = str(diverged), 0
+            error, self.faults.nonfinite = str(diverged), 0
         self._record.add_step(float(loss), total, simulation.clock.now)
         if not (is_finite or error) and isinstance(self.node.method, GradientServer):
             return  # its server refuses it
@@ -174,7 +222,7 @@ class SimulatedWorkers(Standalone):
         simulation.expect(total)
         simulation.recorder.objective = remarks.objective
         simulation.recorder.gradient_size = math.nan if remarks.vitals is None else float(remarks.vitals[1])
-        report = Progress(rates=[remarks.rate], scheduled=remarks.scheduled, settings=[*remarks.settings])
+        report = Progress(lrs=[remarks.lr], scheduled=remarks.scheduled, settings=[*remarks.settings])
         report.absent = [*remarks.absent]
         result = GradientResult(g if rule is None else cast(Any, rule.taken()), float(loss), error)
         with self._simulating(), self._in_lockstep(adds_settings=True):

@@ -15,8 +15,8 @@ from ipaddress import IPv4Address, IPv4Network
 
 import psutil
 
-from ..._base.interfaces import INTERNAL
-from ..._base.token import key
+from ..._base.machine import INTERNAL
+from ..._base.security import key
 
 NONCE = 16
 """Random bytes at the beginning of a question."""

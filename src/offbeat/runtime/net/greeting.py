@@ -5,7 +5,7 @@ import socket
 import time
 from typing import Any
 
-from ..._base.encryption import offers_tls
+from ..._base.security import offers_tls
 from ..protocol.wire.handshake import ENCRYPTED, Handshake
 from .outbox import Outbox
 from .tls import NoAgreement, TlsSocket

@@ -20,8 +20,8 @@ from typing import Any
 
 import torch
 
-from ..._base import encryption
-from ..._base.token import is_loopback, users_token
+from ..._base import security
+from ..._base.security import is_loopback, users_token
 from ..protocol.wire.events import Closed, Event, Opened
 from ..protocol.wire.handshake import Lane
 from .collectives import Collectives, join
@@ -177,7 +177,7 @@ class ProcessNetwork(Reactor):
 
     def __init__(self, token: str, timeout: float, urgent: bool = False, local: bool = True) -> None:
         self.token, self.timeout, self.local = token or users_token(), timeout, local
-        self.encrypted = encryption.is_wanted()
+        self.encrypted = security.is_wanted()
         super().__init__(urgent)
         self.relay = Relay(self)
         self._backend_threads: list[threading.Thread] = []
@@ -202,7 +202,7 @@ class ProcessNetwork(Reactor):
     def _prepare_for_other_machines(self) -> None:
         """Raise ``ValueError`` now for what would fail or be unsafe once another machine has answered."""
         if self.encrypted:
-            encryption.tls_context(True)
+            security.tls_context(True)
 
     def collectives(
         self, backend: str, device: torch.device, host: str, owner: Owner, is_open: bool = False
@@ -212,7 +212,7 @@ class ProcessNetwork(Reactor):
         if self.encrypted and not is_open:
             raise ValueError(
                 f"OFFBEAT_BACKEND = {backend!r} opens ports that neither encrypt nor ask for the token. Unset it, or set "
-                f"{encryption.NO_TLS}=1 for all processes if you trust everybody who can reach these machines"
+                f"{security.NO_TLS}=1 for all processes if you trust everybody who can reach these machines"
             )
         try:
             sock = listen(host)

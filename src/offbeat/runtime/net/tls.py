@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import accumulate
 from typing import Any, cast
 
-from ..._base.encryption import tls_context
+from ..._base.security import tls_context
 from ..protocol.wire.framing import Data
 
 RECORD = 1 << 14

@@ -12,17 +12,17 @@ from typing import Any
 
 from torch import Tensor
 
-from ...auto.best import BestModel
+from ...auto.watchdog import BestModel
 from ...core.method import Method
 from ...kernels.vector import vectors
-from ...storage.restore_point import saved_state
+from ...storage.lineage import saved_state
 from ...tensors.model_state import ModelState
 from ...tensors.parcel import Payload
 from ...tensors.values import RunValues, Values, overlaid
 from ...trace import Incident
 from .accounts.lifecycle import MAIN_PATIENCE, End
 from .accounts.minibatches import MAIN
-from .accounts.note_table import SHARING
+from .accounts.notes import SHARING
 from .accounts.requests import HostRequest, RequestAtEnd
 from .config import RunConfig
 from .hosting.admission import Parse
@@ -412,10 +412,10 @@ class HostState:
             "helped": dict(self.records.helped),
             "joins": dict(self.run.joins),
             "finished": sorted(self.lifecycle.finished),
-            "leases": self.dispatcher.state(),
-            "values": {} if values is None else values.content(),
+            "leases": self.dispatcher.state_dict(),
+            "values": {} if values is None else values.state_dict(),
             "kept": asdict(self.records.kept),
-            "pilot": {} if self.records.pilot is None else self.records.pilot.state(),
+            "pilot": {} if self.records.pilot is None else self.records.pilot.state_dict(),
         }
 
     def outline(self) -> dict[str, Any]:
@@ -464,21 +464,21 @@ class HostState:
         self.model_state.restore_changes(saved)
         joined = self.mode.model.load_state_dict(saved)
         self._load_accounts(saved)
-        self.ending.values = RunValues.restored(saved["values"]) if saved["values"] else None
+        self.ending.values = RunValues.from_state_dict(saved["values"]) if saved["values"] else None
         if restarted:
             self.dispatcher.notes.end_launch()
         lifecycle.finished = set() if restarted else set(saved["finished"])
         for worker in lifecycle.finished:
             self.leases.finish(worker)
         # a whole step of another worker would end the lineage, before the main one has said that it shares steps again
-        is_undecided = bool(self.dispatcher.line.number) and self.dispatcher.notes.value(SHARING) is None
+        is_undecided = bool(self.dispatcher.lineage.number) and self.dispatcher.notes.value(SHARING) is None
         lifecycle.has_begun = not (restarted or is_undecided) and bool(self.gradients or self.leases.passes)
         # guests outlive a launcher
         lifecycle.stranded = lifecycle.launched_with_guests.union(
             joined if self.config.has_invitation or not restarted else ()
         )
         self.records.pilot = new_pilot(self.run)
-        self.records.pilot.restore(saved["pilot"], self.gradients)
+        self.records.pilot.load_state_dict(saved["pilot"], self.gradients)
         for worker in joined:
             self.records.trace(Incident(self.run.seconds, worker, "crashed"))
 
@@ -490,7 +490,7 @@ class HostState:
         self.joining.first_steps = previous.joining.first_steps
         self.mode.model.begin(x)
         self._load_accounts(saved)
-        self.dispatcher.line.end()
+        self.dispatcher.lineage.end()
         self.lifecycle.has_begun = previous.lifecycle.has_begun
         self.leases.roster.inherit(previous.leases.roster)
         records, pilot, change = self.records, previous.records.pilot, previous.run.change
@@ -498,7 +498,7 @@ class HostState:
         assert change is not None
         records.pilot, records.told = pilot, previous.records.told
         records.kept.forget(change.is_undo)
-        records.announce(pilot.changed(self.run.seconds))
+        records.announce(pilot.commit_change(self.run.seconds))
 
     def _load_accounts(self, saved: dict[str, Any]) -> None:
         """Take the counts, the minibatches and the time from a snapshot's `metadata`, and start the mode."""
@@ -507,7 +507,7 @@ class HostState:
         records.steps, records.inherited = dict(saved["steps"]), dict(saved["inherited"])
         records.helped.update(saved["helped"])
         records.kept = BestModel(**saved["kept"])
-        self.dispatcher.load(saved["leases"])
+        self.dispatcher.load_state_dict(saved["leases"])
         self.lifecycle.has_main = not self.admission.problem
         run.began = run.now - saved["seconds"]
         records.trained, records.last_gradient_at = saved_state(saved).trained, saved["seconds"]

@@ -14,14 +14,14 @@ from torch import Tensor
 from ..._base.formats import Corrupt
 from ...core.fragments import Fragments
 from ...errors import LinkLost
-from ..protocol.accounts.done import Tally
 from ..protocol.accounts.requests import note_request
+from ..protocol.accounts.sums import Tally
 from ..protocol.wire import frames as f
 from ..protocol.wire.form import Form
 from ..rendezvous import Rendezvous
 from .driver import Driver
 from .host_link import HostLink
-from .own_model import OwnModel
+from .joining import OwnModel
 
 Stage = Literal["now", "trained", "saved"]
 PAUSES = 0.1, 0.4

@@ -20,11 +20,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim.swa_utils import AveragedModel
 
-from ...core.memory import read_even_if_full
+from ...kernels.devices import read_even_if_full
 from ...model.layout import local, unwrapped_name
 from ...tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
-from ...tensors.digests import digest, digest_and_sum
-from ...tensors.likeness import likeness
+from ...tensors.digests import digest, digest_and_sum, likeness
 from ...tensors.model_state import shaped
 from ...tensors.tensor_bytes import as_bytes, parts
 from ..protocol.wire.frames import StateTensor

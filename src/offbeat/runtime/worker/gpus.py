@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from ..._base.cpus import kernel_text
+from ..._base.machine import kernel_text
 from ..._base.switches import is_on
 
 AND = " + "

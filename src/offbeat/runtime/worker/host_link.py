@@ -60,10 +60,10 @@ class PieceTaker(Protocol):
     The worker's engine is one.
     """
 
-    def piece_size(self, frame: f.MovePiece | f.GradientPiece) -> int:
+    def piece_size(self, frame: f.WeightDeltaPiece | f.GradientPiece) -> int:
         """The bytes that must follow a frame; -1 if it is not due."""
 
-    def take_piece(self, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+    def take_piece(self, frame: f.WeightDeltaPiece | f.GradientPiece, data: Tensor, wire: float) -> None:
         """Take a piece of a weight delta or of a gradient. ``wire`` is `Received.wire`."""
 
     def take_dealing(self, frame: f.JobClaim | f.ExtendJob) -> None:
@@ -147,7 +147,7 @@ class HostLink:
                 elif isinstance(frame, f.JobClaim | f.ExtendJob):
                     if self.pieces is not None:
                         self.pieces.take_dealing(frame)
-                elif isinstance(frame, f.MovePiece | f.GradientPiece):
+                elif isinstance(frame, f.WeightDeltaPiece | f.GradientPiece):
                     if self.pieces is not None and isinstance(payload, Tensor):
                         self._take_piece(self.pieces, frame, payload, wire)
                 elif not isinstance(frame, f.Heartbeat):
@@ -166,7 +166,7 @@ class HostLink:
                     self.has_stepped = False
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
-        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model | f.MovePiece | f.GradientPiece) else 0
+        allowed = self.max_payload if isinstance(frame, f.Reply | f.Model | f.WeightDeltaPiece | f.GradientPiece) else 0
         if isinstance(frame, f.StateTensor):
             size = self.entry_sizes[frame.number] if frame.number < len(self.entry_sizes) else -1
             allowed = part_size(size, frame.offset) if frame.offset in offsets(size) else -1
@@ -184,7 +184,9 @@ class HostLink:
         if length > allowed or (isinstance(frame, f.StateTensor) and length < allowed):
             raise Corrupt(f"{self.name} sends {type(frame).__name__} with {length:,} bytes, where {allowed:,} are due")
 
-    def _take_piece(self, taker: PieceTaker, frame: f.MovePiece | f.GradientPiece, data: Tensor, wire: float) -> None:
+    def _take_piece(
+        self, taker: PieceTaker, frame: f.WeightDeltaPiece | f.GradientPiece, data: Tensor, wire: float
+    ) -> None:
         if len(data) == taker.piece_size(frame):
             taker.take_piece(frame, data, wire)
         else:

@@ -15,12 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ..._base.cpus import memory, memory_in_use
 from ..._base.formats import Corrupt
 from ..._base.log import WORKER
+from ..._base.machine import memory, memory_in_use
+from ...core.lr import local_rule
 from ...core.method import Method
-from ...core.rates import local_rule
 from ...errors import LinkLost, NumberTaken
+from ...kernels.home import Home
 from ...storage.lineage import ScriptStanding
 from ..net.network import ProcessNetwork
 from ..protocol.hosting.admission import OtherKind, Parse
@@ -31,8 +32,36 @@ from ..rendezvous import Rendezvous, Waiting
 from .describe import Introduction
 from .frozen import FrozenState
 from .host_link import HostLink, exclusive, receive_entries, send_entries
-from .own_model import OwnModel
 from .run_copy import RunCopy
+
+
+class OwnModel:
+    """The parameters with which a process joins a run: a vector [d], or the `Home` of a script's own tensors.
+
+    No copy of a script's tensors is kept. So if the host has lost the run, it begins anew at a worker's current
+    parameters.
+    """
+
+    def __init__(self, source: Tensor | Home) -> None:
+        if source.dtype not in DTYPES:
+            raise ValueError(
+                f"the model has the dtype {source.dtype}: a real run supports {', '.join(map(str, DTYPES))}"
+            )
+        self.source, self.dtype = source, source.dtype
+        self.size = len(self.read())
+        self.home = source if isinstance(source, Home) else None
+        """Where a reply may be written directly."""
+        self.state_device: torch.device | None = None if isinstance(source, Home) else source.device
+        """Where the vectors of the worker's state are; None: in blocks."""
+
+    @property
+    def device(self) -> torch.device:
+        """The device on which the worker computes."""
+        return self.source.tensor(0).device if isinstance(self.source, Home) else self.source.device
+
+    def read(self) -> Tensor:
+        """The parameters. [size]"""
+        return self.source.lend() if isinstance(self.source, Home) else self.source
 
 
 @dataclass(eq=False)

@@ -19,12 +19,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.founding import common_part
+from ...core.membership import common_part
 from ...storage.outlines import Entries, decode_changes, outline_of
 from ...tensors.description import StateAccount
 from ...tensors.model_state import ModelState
 from ..protocol.wire import frames as f
-from ..protocol.wire.common_state import Common
+from ..protocol.wire.form import Common
 from .driver import Driver
 from .frozen import FrozenState
 from .host_link import HostLink
@@ -122,7 +122,9 @@ class RunCopy:
         if "round" in content:  # a coordinator's outline
             with driver.exclusive():
                 node = driver.node
-                content["common"] = Common(node.step, common_part(node.method, node.state, with_slots=False)).content()
+                content["common"] = Common(
+                    node.step, common_part(node.method, node.state, with_slots=False)
+                ).state_dict()
         self.moment = TimedSnapshot(content, now, driver.joins)
 
 

@@ -1,6 +1,6 @@
 """How a worker reads and writes the notes of its run: small values on which all workers must agree.
 
-`runtime.protocol.accounts.note_table` declares them.
+`runtime.protocol.accounts.notes` declares them.
 """
 
 from collections.abc import Callable

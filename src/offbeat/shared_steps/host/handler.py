@@ -18,7 +18,15 @@ from ...core.clocked import ClockedMethod
 from ...core.method import Message
 from ...core.server import ParameterServer
 from ...runtime.protocol.accounts.jobs import Role
-from ...runtime.protocol.accounts.requests import AddPart, Announce, AskJob, AskMove, Assignment, DeclareSharing, Lead
+from ...runtime.protocol.accounts.requests import (
+    AddPart,
+    Announce,
+    AskJob,
+    AskWeightDelta,
+    Assignment,
+    DeclareSharing,
+    Lead,
+)
 from ...runtime.protocol.hosting.mode import HostedRun
 from ...runtime.protocol.hosting.sessions import Session, State, is_near
 from ...runtime.protocol.wire import frames as f
@@ -26,11 +34,10 @@ from ...storage.outlines import OLD_COPY
 from ...tensors.description import STATE_DTYPES
 from ...tensors.parcel import Payload
 from ..buckets import BucketLayout
-from ..codings import PackerPair
+from ..pieces import PackerPair
 from ..plan import MAIN
 from ..times import TransitMeter
-from .relay import FollowingHelper, RelayedDelta
-from .roles import HostedHelper, JobBroker
+from .roles import FollowingHelper, HostedHelper, JobBroker, RelayedDelta
 
 HOLD = 0.5
 """The most seconds for which an `AskJob` waits. Its helper can then see whether it was asked to stop."""
@@ -159,10 +166,10 @@ class StepFrameHandler:
 
     def payload_size(self, session: Session, frame: f.Frame) -> int:
         """The bytes that must follow a frame of shared steps; 0 for any other."""
-        if not isinstance(frame, f.MovePiece | f.GradientPiece):
+        if not isinstance(frame, f.WeightDeltaPiece | f.GradientPiece):
             return 0
         session.require(frame.bucket < len(self.packers.buckets), f"sends bucket {frame.bucket}")
-        packer = self.packers.moves if isinstance(frame, f.MovePiece) else self.packers.gradients
+        packer = self.packers.weight_deltas if isinstance(frame, f.WeightDeltaPiece) else self.packers.gradients
         return packer.bytes(frame.bits, frame.bucket)
 
     def handle(self, session: Session, frame: f.Frame, payload: Payload) -> bool:
@@ -186,11 +193,11 @@ class StepFrameHandler:
             case f.AskHost(AskJob() as request):
                 session.require(not is_main, "sends AskJob")
                 self._on_ask_job(session, request)
-            case f.AskHost(AskMove() as request):
+            case f.AskHost(AskWeightDelta() as request):
                 self._on_ask_delta(session, request)
             case f.Publish():
                 self._on_publish(session, frame)
-            case f.MovePiece():
+            case f.WeightDeltaPiece():
                 self._on_delta_piece(session, frame, cast(Tensor, payload))
             case f.PieceTaken():
                 self._deltas.confirm(session.worker)
@@ -216,12 +223,12 @@ class StepFrameHandler:
         self.broker.drop_offers(self._arriving.delta.version)
         session.state = State.PUBLISHING
 
-    def _on_delta_piece(self, session: Session, frame: f.MovePiece, piece: Tensor) -> None:
-        arriving, packer = self._arriving, self.packers.moves
+    def _on_delta_piece(self, session: Session, frame: f.WeightDeltaPiece, piece: Tensor) -> None:
+        arriving, packer = self._arriving, self.packers.weight_deltas
         assert arriving is not None
         delta = arriving.delta
         due = delta.version, len(delta.pieces), delta.bits
-        session.require((frame.version, frame.bucket, frame.bits) == due, "sends a MovePiece out of turn")
+        session.require((frame.version, frame.bucket, frame.bits) == due, "sends a WeightDeltaPiece out of turn")
         if not frame.is_finite:
             self._method.apply_delta(session, CompleteDelta(arriving.publish, arriving.report, None, 0))
         arriving.meter.add(frame.sent, self._run.now, session.wire, len(piece))
@@ -236,7 +243,7 @@ class StepFrameHandler:
         self._deltas.trim(x.nbytes)
         self._run.send(session, f.HostAnswer(self._records.answer(session, arriving.publish.leases)))
 
-    def _on_ask_delta(self, session: Session, request: AskMove) -> None:
+    def _on_ask_delta(self, session: Session, request: AskWeightDelta) -> None:
         answer = self._records.answer(session, request)
         is_follower = session.worker in self.broker.helpers and session.worker in self._deltas.followers
         if is_follower:

@@ -22,6 +22,9 @@ worker's step. Waiting for them in each step would keep a helper from loading th
 waits only if the script reads a weight.
 """
 
+import os
+import sys
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from enum import IntEnum
@@ -30,9 +33,111 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
+from ...runtime.protocol.accounts.jobs import WeightRead
 from ..backoff import Backoff
-from .awaited import BeforeCompiling, has_compiled, hold, is_only_way_in, release
+
+_ATTRIBUTES = "shape", "dtype", "device", "layout", "ndim", "requires_grad", "grad", "is_cuda", "is_cpu", "_version"
+_METHODS = "size", "dim", "numel", "element_size", "is_floating_point", "__len__", "__hash__", "requires_grad_"
+WITHOUT_NUMBERS = {
+    getattr(Tensor, name) for name in (*_METHODS, "register_hook", "register_post_accumulate_grad_hook")
+} | {getattr(getattr(Tensor, name), access) for name in _ATTRIBUTES for access in ("__get__", "__set__")}
+"""The calls that need not wait."""
+_holds: dict[int, tuple[Callable[[], None], Sequence[nn.Module]]] = {}
+"""The arguments of `hold`, by the ``id`` of each `AwaitedWeight`."""
+
+
+class AwaitedWeight(nn.Parameter):
+    """The class of a parameter from `hold` to `release`. Any call of torch that needs its numbers waits for them
+    first."""
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if function in WITHOUT_NUMBERS:
+            with torch._C.DisableTorchFunctionSubclass():
+                return function(*args, **kwargs or {})
+        for argument in tree_leaves((args, kwargs)):
+            _use(argument)
+        return function(*args, **kwargs or {})
+
+
+class AwaitedParameters(dict[str, nn.Parameter | None]):
+    """Replaces a module's dictionary of parameters, so that getting one by its name, as in ``module.weight``, counts as
+    using it."""
+
+    def __getitem__(self, name: str) -> nn.Parameter | None:
+        _use(weight := super().__getitem__(name))
+        return weight
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self.items()),)
+
+
+def _use(value: object) -> None:
+    if type(value) is AwaitedWeight:
+        if id(value) in _holds:  # a deep copy has this class too
+            wait, _ = _holds[id(value)]
+            wait()
+        release(value)
+
+
+def hold(weight: Tensor, wait: Callable[[], None], modules: Sequence[nn.Module] = ()) -> None:
+    """Let the first use of a ``weight`` call ``wait``. To get it from one of these ``modules`` is a use too."""
+    _holds[id(weight)] = wait, modules
+    weight.__class__ = AwaitedWeight
+    for module in modules:
+        if type(module._parameters) is dict:
+            module._parameters = AwaitedParameters(module._parameters)
+
+
+def release(weight: Tensor) -> None:
+    """Undo `hold`."""
+    _, modules = _holds.pop(id(weight), (None, ()))
+    weight.__class__ = nn.Parameter
+    for module in modules:
+        own = module._parameters
+        is_needed = any(module in _holds[id(each)][1] for each in own.values() if id(each) in _holds)
+        if type(own) is AwaitedParameters and not is_needed:
+            module._parameters = dict(own.items())
+
+
+def is_only_way_in(weight: Tensor) -> bool:
+    """Whether a weight is a plain parameter, and no other tensor has its memory. One user of that is this function."""
+    if type(weight) is not nn.Parameter:
+        return False
+    memory = weight.untyped_storage()
+    return bool(torch._C._storage_Use_Count(memory._cdata) <= 2)
+
+
+def has_compiled() -> bool:
+    """Whether ``torch.compile`` has worked in this process, by the times that it reports."""
+    dynamo = sys.modules.get("torch._dynamo")
+    return dynamo is not None and bool(dynamo.utils.compile_times("csv", aggregate=True)[0])
+
+
+class BeforeCompiling:
+    """Calls ``callback`` whenever ``torch.compile`` is about to work, which must not see an `AwaitedWeight`. It does so
+    between `turn_on` and `turn_off`.
+
+    Compiled code that meets such a weight is compiled again. So after a call, the weights that were held must not be
+    held again.
+    """
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = lambda *_: callback()
+
+    def turn_on(self) -> None:
+        if (dynamo := sys.modules.get("torch._dynamo")) is not None:
+            dynamo.callback_handler.register_start_callback(self._callback)
+
+    def turn_off(self) -> None:
+        dynamo = sys.modules.get("torch._dynamo")
+        if dynamo is not None and self._callback in dynamo.callback_handler.start_callbacks:
+            dynamo.callback_handler.remove_start_callback(self._callback)
+
 
 FIRST_RETRY, LONGEST_RETRY = 64, 4096
 """The jobs after which weights that were given up are tried again."""
@@ -167,3 +272,128 @@ def _modules_of(weights: Sequence[Tensor], model: nn.Module) -> list[list[nn.Mod
 
 def _holders(weight: Any) -> int:
     return int(weight._use_count())
+
+
+RETRY = 16
+"""Each time that held weights make the script compile, they are not held for this many times as long. torch compiles a
+function only eight times."""
+NO_STATE = (
+    "it is a helper with shared steps, so its optimizer takes no step and has no state. Read that only at the main worker: "
+    "under `if replica.main:`, or under your library's test for the main process"
+)
+
+
+class NoState(dict[str, Any]):
+    """The empty state of a parameter in a helper's optimizer. If the script looks up an entry, it calls ``warn`` to
+    explain why there is none, and raises ``KeyError``."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+
+    def __missing__(self, key: str) -> Any:
+        self._warn(NO_STATE)
+        raise KeyError(f"{key}: this worker lacks that, because {NO_STATE}")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
+class AfterStep:
+    """Lets a helper's script read the weights from after the main worker's step, between its call of ``step`` and its
+    next job.
+
+    The script's thread calls `begin` after the step, and `close` before the next job. In between, its first read of a
+    weight waits for the new weights. Other threads and processes get the old ones. After `close`, the weights and the
+    optimizers are ordinary objects again.
+
+    Args:
+        weights: The script's parameters.
+        optimizers: Its optimizers. They have no state at a helper, which a lookup then explains.
+        follow: Waits for the main worker's step, and writes all weights.
+        warn: Takes a warning about this helper.
+    """
+
+    def __init__(
+        self,
+        weights: Sequence[Tensor],
+        optimizers: Sequence[Any],
+        follow: Callable[[], object],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._read: WeightRead | None = None  # since the last `take_read`
+        self._weights = weights
+        self._optimizers = optimizers
+        self._follow = follow
+        self._no_state = partial(NoState, warn)
+        self._is_held = False
+        self._compilations = 0  # that have met held weights. Holding them again makes the script compile again.
+        self._unheld = 0  # further steps after which they are therefore not held
+        self._script = 0, 0  # its process and its thread
+        self._compiling = BeforeCompiling(self._before_compiling)
+
+    def begin(self) -> None:
+        """The script has called ``step``."""
+        self.close()
+        self._read = self._read or WeightRead.NONE
+        for state in self._states():
+            state.default_factory = self._no_state
+        self._script = os.getpid(), threading.get_ident()
+        if self._unheld or not all(map(is_only_way_in, self._weights)):  # a read would not show
+            self._unheld = max(0, self._unheld - 1)
+            self._note_read(WeightRead.UNSEEN)
+            return
+        self._is_held = True
+        for weight in self._weights:
+            hold(weight, self._note_read)
+        self._compiling.turn_on()
+
+    def take_read(self) -> WeightRead | None:
+        """What the script has done after its steps since the last call; None if it has called ``step`` in none."""
+        read = self._read
+        self._read = None
+        return read
+
+    def _states(self) -> list[defaultdict[Tensor, Any]]:
+        states = (getattr(optimizer, "state", None) for optimizer in self._optimizers)
+        return [
+            state
+            for state in states
+            if isinstance(state, defaultdict) and state.default_factory in (dict, self._no_state)
+        ]
+
+    def _before_compiling(self) -> None:
+        if self._is_held:
+            self._unheld = RETRY**self._compilations - 1
+            self._compilations += 1
+            self._note_read(WeightRead.UNSEEN)
+
+    def _note_read(self, read: WeightRead = WeightRead.SEEN) -> None:
+        if self._script == (os.getpid(), threading.get_ident()):  # no other one may use the worker's connection
+            self._read = read
+            self._write()
+
+    def await_weights(self) -> None:
+        """Write the weights of after the step for offbeat's own use, which is no habit of the script."""
+        if self._is_held:
+            self._write()
+
+    def _write(self) -> None:
+        self._release()
+        torch.autograd.graph.increment_version(self._weights)  # as an optimizer's step does
+        self._follow()
+
+    def _release(self) -> None:
+        if self._is_held:
+            self._is_held = False
+            for weight in self._weights:
+                release(weight)
+
+    def close(self) -> None:
+        """The script asks for its next step."""
+        self._release()
+        self._compiling.turn_off()
+        for state in self._states():
+            state.default_factory = dict
+            for weight in [weight for weight, entries in state.items() if isinstance(entries, NoState)]:
+                if entries := state.pop(weight):
+                    state[weight] = dict(entries)

@@ -12,13 +12,12 @@ from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Cut
 from ..auditor import ABSORBED, GROSS, PROOFS
 from ..audits import ROUNDING, limit_of
 from ..backoff import Backoff
-from ..cuts import BatchShape, CutPlan, plan_cuts
+from ..cuts import GRADIENT, BatchShape, CutPlan, Weighing, Weights, distances_of, plan_cuts, weights_of
 from ..dealer import Dealer
 from ..times import RunningMedian
-from ..weighing import GRADIENT, Weighing, Weights, distances_of, weights_of
-from .awaited import has_compiled
+from .arrivals import has_compiled
 from .interface import Script
-from .part import StepPart
+from .micro_batches import StepPart
 from .slicing import Examples
 from .statistics import batch_norms
 

@@ -14,7 +14,7 @@ from ...runtime.protocol.accounts.minibatches import Lease, Opening
 from ...runtime.protocol.accounts.requests import HostRequest, Response
 from ...runtime.worker.lease_book import Share
 from ...runtime.worker.run_notes import RunNotes
-from ..open_step import First
+from ..bookkeeping import First
 
 Reload = Callable[[int], list[Any] | None]
 """Loads a step's micro-batches again, with all random generators at a seed. None: they are of a stream."""

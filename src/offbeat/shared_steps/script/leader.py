@@ -15,22 +15,18 @@ from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
 from ..auditor import OF_SCRIPT, Auditor
 from ..audits import DifferenceCause
+from ..bookkeeping import FAULTS, Ends
 from ..dealer import Add, Compute, Dealer, Wait
-from ..helpers import FAULTS
-from ..open_step import Ends
 from ..planner import CloseJobs, Deal, DealAhead
 from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
+from .auditing import AuditProbe, FindingsKeeper, frozen_in
 from .cutter import CutStep, Cutter
-from .early import EarlyJobSender
 from .evaluation import DividedEvaluation, EvaluationJobs
-from .findings import FindingsKeeper
-from .inputs import JobInputs
+from .inputs import EarlyJobSender, JobInputs
 from .interface import LoopSettings, OwnStep, Script
-from .micro_batches import sizes_of
+from .micro_batches import MicroPass, PartHistory, StepLoop, StepPart, sizes_of
 from .packing import half_of
-from .part import MicroPass, PartHistory, StepLoop, StepPart
-from .probe import AuditProbe, frozen_in
 from .slicing import GradientScale
 from .state import StateWatch
 from .statistics import BatchNormMerger
@@ -121,7 +117,7 @@ class LeaderLoop:
                 self._check_early_jobs(scale)
             accepted: dict[int, f.JobDone] = {}  # by helper
             last = None  # of its own micro-batches
-            own_norm = cache(self._weights.gradient_length)
+            own_norm = cache(self._weights.grad_norm)
             job = partial(self._job, lease, len(own.micro_batches), scale)
             while True:
                 with script.driving():
@@ -135,7 +131,7 @@ class LeaderLoop:
                         case CloseJobs(extents):
                             self._close_jobs(extents)
                         case Wait(until):
-                            with worker.waiting():
+                            with worker.reporter.waiting():
                                 self._participant.await_news(until)
                         case Add(helper):
                             accepted |= self._accept(helper, part, own_norm)
@@ -171,7 +167,7 @@ class LeaderLoop:
         """Return a line for the terminal about the run's speed and result, or "" if there is no news."""
         self.take_news()
         worker = self._worker
-        return self.dealer.notice(worker.now(), worker.minibatches_left, self._script.lapse)
+        return self.dealer.notice(worker.now(), worker.status.minibatches_left, self._script.lapse)
 
     def _begin(self, own: OwnStep, may_look_ahead: bool) -> None:
         """Begin the dealer's step: decide which micro-batches the main worker keeps and whether they are cut, and load
@@ -321,7 +317,7 @@ class LeaderLoop:
         """Return the engine, after publishing the present weights for these ``helpers`` if this step has not done so
         yet. None if the host has not let the worker lead, or the connection is lost."""
         if self._engine is None:
-            with self._worker.waiting():
+            with self._worker.reporter.waiting():
                 self._lead(helpers)
         return self._open_engine
 
@@ -340,8 +336,8 @@ class LeaderLoop:
         if (engine := participant.leading) is None:
             return
         # A step with a learning rate of 0 needs its weight delta too, since a helper's script may wait for that.
-        if self._worker.unsent or not engine.has_published(self._weights.tensors):
-            has_published_steps = engine.bits is not None and not self._worker.unsent
+        if self._worker.reporter.unsent or not engine.has_published(self._weights.tensors):
+            has_published_steps = engine.bits is not None and not self._worker.reporter.unsent
             if has_published_steps:
                 self._script.note_edit()
             self._publish(engine, [*{*helpers, *self.dealer.audience()}])
@@ -444,7 +440,7 @@ class LeaderLoop:
             dealer.distrust(helper)
             return {}
         is_sound = not engine.is_closed and self._statistics.are_sound(frame.statistics)
-        with self._worker.waiting():
+        with self._worker.reporter.waiting():
             is_accepted = dealer.try_commit_gradient(
                 helper, engine.grad_norm(helper) if is_sound else math.nan, own_norm
             )
@@ -469,7 +465,7 @@ class LeaderLoop:
             return
         absent = [set(frame.absent) for frame in accepted.values()]
         unused = set.intersection(*absent) if absent else range(len(self._weights.tensors))
-        with self._worker.waiting(), self._weights.adding_gradients(unused) as gradients:
+        with self._worker.reporter.waiting(), self._weights.adding_gradients(unused) as gradients:
             engine.end_step(gradients, list(accepted))
 
     # after a step
@@ -478,7 +474,7 @@ class LeaderLoop:
         """After a step of the optimizer, act on new findings, and publish the weight delta if a helper or the host's
         snapshots need it."""
         dealer, engine = self.dealer, self._participant.leading
-        if engine is None or not self._worker.unsent:
+        if engine is None or not self._worker.reporter.unsent:
             return
         self.take_news()
         self._tell_findings()
@@ -543,7 +539,7 @@ def _publish(
 ) -> None:
     """Send the weight delta that leads to the script's present weights. Without ``bits``, the dealer chooses them."""
     worker = participant.worker
-    began, steps = worker.now(), worker.unsent
+    began, steps = worker.now(), worker.reporter.unsent
     with script.exchanging():
         engine.publish(bits or dealer.weight_delta_bits(steps), audience, script.weights.tensors, is_last)
     if not engine.is_closed:

@@ -21,7 +21,7 @@ import torch
 from msgspec import Meta
 from torch import Tensor, nn
 
-from ...core.memory import is_out_of_memory
+from ...kernels.devices import is_out_of_memory
 from ...runtime.protocol.accounts.jobs import MOST_PACKED
 from ...tensors.tensor_bytes import as_bytes, view
 

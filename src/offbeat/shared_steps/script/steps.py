@@ -8,8 +8,7 @@ from ..._base.switches import Wish
 from ...errors import RunRefused
 from ...kernels import background
 from ...parameter_server.clocked import ClockedWorker
-from ...runtime.protocol.accounts.note_table import HAS_SHARED, SENDS_DATA, WISHES
-from ...runtime.protocol.accounts.note_values import SharingWishes
+from ...runtime.protocol.accounts.notes import HAS_SHARED, SENDS_DATA, WISHES, SharingWishes
 from ...runtime.protocol.accounts.requests import Announce, AskEpoch, DeclareSharing
 from ...runtime.rendezvous import Rendezvous
 from ...runtime.worker.driver import Driver
@@ -18,12 +17,10 @@ from ..lag import lag_wish
 from ..plan import MAIN
 from ..worker.participant import SharingParticipant
 from .evaluation import DividedEvaluation
-from .helper import HelperLoop
+from .helper import HelperLoop, Rehearsals
 from .interface import JobData, LoopSettings, OwnStep, Script
 from .leader import LeaderLoop
-from .micro_batches import MicroBatches
-from .part import StepLoop, StepPart, whole_step
-from .rehearsals import Rehearsals
+from .micro_batches import MicroBatches, StepLoop, StepPart, whole_step
 from .state import StateWatch
 
 NO_SCALER = (
@@ -188,7 +185,7 @@ class SharedSteps:
         """Begin a training pass over the data, whose steps each have this many ``micro_batches``."""
         participant = self._participant
         if participant is None and not self._obstacle and self._wish != "never":
-            self._worker.note_shareable()
+            self._worker.observer.note_shareable()
         if participant is not None and self._is_main and not self._micro_batches:
             self._agree_on_data()
         if micro_batches != self._micro_batches:
@@ -196,9 +193,9 @@ class SharedSteps:
             self._declare()
         if participant is not None and not self._is_main:
             self._script.request(AskEpoch())  # brings this worker's role
-        if participant is not None and (self._worker.owns_run or self.is_to_help):
+        if participant is not None and (self._worker.status.owns_run or self.is_to_help):
             background.stop_warming()  # that memory is for whole steps
-            with self._worker.waiting():  # else the first job would count the compiler's time
+            with self._worker.reporter.waiting():  # else the first job would count the compiler's time
                 participant.packers.weight_deltas.kernels(participant.devices[0])
         self._offered = 0 if self._obstacle else micro_batches
 
@@ -219,9 +216,9 @@ class SharedSteps:
         try:
             self._script.request(DeclareSharing(self._micro_batches, self._wish, self._obstacle))
         except RunRefused as refusal:
-            worker.refusal = str(refusal)
+            worker.status.refusal = str(refusal)
             raise
-        if self._leader is None and worker.owns_run:
+        if self._leader is None and worker.status.owns_run:
             parts = participant, self._script, self.settings, self.state
             self._leader = LeaderLoop(*parts, self._wish != "auto", self._lag_wish(), may_send=not self._local_data)
         if self._leader is not None and self._declared != worker.joins:
@@ -247,7 +244,7 @@ class SharedSteps:
         """Return the loop for a step that this worker has leased and loaded. It either leads that step, or computes all
         of it."""
         worker, leader = self._worker, self._leader
-        self._script.begin_step(worker.owns_run, None if leader is None else leader.dealer.auditor.sound_steps())
+        self._script.begin_step(worker.status.owns_run, None if leader is None else leader.dealer.auditor.sound_steps())
         if leader is None or worker.left:
             return whole_step(own.micro_batches)
         if self._declared != worker.joins:
@@ -255,7 +252,7 @@ class SharedSteps:
         if text := leader.notice():
             self._script.request(Announce(text))
         ticket = worker.book.last_begun  # None if the worker has had to join again meanwhile
-        if worker.owns_run and ticket is not None:
+        if worker.status.owns_run and ticket is not None:
             return leader.step(own, ticket.lease)
         return whole_step(own.micro_batches)
 
@@ -285,7 +282,7 @@ class SharedSteps:
         if self._helper is not None:
             self._helper.note_error(error)
         if self.is_to_help and isinstance(error, Exception):  # the run goes on as if nothing was
-            self._worker.report.warnings.append(f"its script has ended with {type(error).__name__}")
+            self._worker.reporter.report.warnings.append(f"its script has ended with {type(error).__name__}")
 
     # around the optimizer
 
@@ -311,7 +308,7 @@ class SharedSteps:
             worker.book.advance(Stage.BEGUN, Stage.VOID)
             self._script.follow(lambda: participant.ask_job(opening, 0))
             return False
-        return worker.adds_to_model  # one that is called to help still hands this step in
+        return worker.status.adds_to_model  # one that is called to help still hands this step in
 
     def _check_step(self, scaler: Any, has_closure: bool) -> None:
         """Raise, refuse or warn if the way in which the script takes its step does not fit shared steps."""

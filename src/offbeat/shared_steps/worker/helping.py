@@ -22,9 +22,8 @@ from ...parameter_server.exchange import own_copy
 from ...runtime.protocol.accounts.jobs import HelperJob, JobExtent
 from ...runtime.protocol.accounts.requests import AskWeightDelta
 from ...runtime.protocol.wire import frames as f
-from ..codings import PackerPair
 from ..messages import BucketPiece, Remainder
-from ..pieces import Tensors
+from ..pieces import PackerPair, Tensors
 from ..times import TransitMeter
 from .engine import MirrorEngine, WorkerConnection
 from .placement import Placement
@@ -358,7 +357,7 @@ class HelperEngine(MirrorEngine):
         if connection.left or self._host.lost is not None:
             return False
         until = self.now() + STEP_PATIENCE
-        with connection.lock, connection.waiting(), suppress(LinkLost):
+        with connection.lock, connection.reporter.waiting(), suppress(LinkLost):
             is_over = False
             while not self._await_step(0.0 if is_over else TICK):
                 if is_over:

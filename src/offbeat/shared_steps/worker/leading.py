@@ -17,9 +17,8 @@ from ...runtime.protocol.accounts.jobs import HelperJob, JobExtent, Transit
 from ...runtime.protocol.accounts.requests import Grant, Handback, LeaseRequest
 from ...runtime.protocol.wire import frames as f
 from ...runtime.worker.lease_book import Stage
-from ..codings import PackerPair
 from ..messages import BucketPiece, GradientSum
-from ..pieces import Tensors
+from ..pieces import PackerPair, Tensors
 from ..times import TransitMeter
 from .engine import MirrorEngine, WorkerConnection
 from .placement import Placement
@@ -84,7 +83,7 @@ class LeaderEngine(MirrorEngine):
         return None, grant
 
     def update(self) -> None:
-        if self._connection.unsent or self._is_edited:
+        if self._connection.reporter.unsent or self._is_edited:
             self.publish(self.bits or self._finest)
         self._connection.after_reply(lambda: None)
 
@@ -102,17 +101,17 @@ class LeaderEngine(MirrorEngine):
         off. It codes them in main memory, since a full device may be why it leaves."""
         connection = self._connection
         self._move_to(self._placement.main_memory)
-        if connection.unsent and self.bits not in (None, Bits.DENSE):
-            connection.note_sending("its last steps")
+        if connection.reporter.unsent and self.bits not in (None, Bits.DENSE):
+            connection.sending = "its last steps"
             self._publish(self.bits)
             connection.await_reply()
         weights = self._packers.buckets.tensors(connection.x)
-        is_exact = self.bits is Bits.DENSE and not connection.unsent and self.has_published(weights)
+        is_exact = self.bits is Bits.DENSE and not connection.reporter.unsent and self.has_published(weights)
         if not is_exact:
-            connection.note_sending("the rest of its updates")
+            connection.sending = "the rest of its updates"
             self._publish(Bits.DENSE, (), weights)
             connection.await_reply()
-        connection.note_sending("")
+        connection.sending = ""
 
     def close(self) -> None:
         super().close()
@@ -143,9 +142,9 @@ class LeaderEngine(MirrorEngine):
     ) -> None:
         connection = self._connection
         book = connection.book
-        if connection.unsent and not connection.left:
+        if connection.reporter.unsent and not connection.left:
             self._move_to(self._choose_devices(self._sum))
-        wanted = math.ceil(connection.minibatches_in(RESERVE)) - book.undrawn if book.wants_reserve else 0
+        wanted = math.ceil(connection.planner.minibatches_in(RESERVE)) - book.undrawn if book.wants_reserve else 0
         leases = LeaseRequest(minibatches=max(0, wanted), this_pass_only=True, ahead=True)
         earlier, report = connection.take_steps()
         leases = leases.carrying(Handback(book.take(Stage.VOID)))

@@ -16,9 +16,9 @@ from ...runtime.protocol.accounts.requests import AskJob, Assignment, Lead
 from ...runtime.protocol.wire import frames as f
 from ...runtime.worker.driver import raise_refusal
 from ...runtime.worker.lease_book import Stage
-from ..codings import Coding, PackerPair
 from ..host.handler import packers_for
 from ..messages import devices_of
+from ..pieces import Coding, PackerPair
 from .engine import WorkerConnection
 from .helping import HelperEngine
 from .leading import LeaderEngine
@@ -42,7 +42,7 @@ class SharingParticipant:
     @property
     def is_to_help(self) -> bool:
         """Whether the worker is to ask for jobs, and not for minibatches to train on."""
-        return self.worker.role in (Role.CALLED, Role.HELPS) and not self.worker.left
+        return self.worker.status.role in (Role.CALLED, Role.HELPS) and not self.worker.left
 
     @property
     def leading(self) -> LeaderEngine | None:
@@ -132,7 +132,7 @@ class SharingParticipant:
             worker.move_to(self.helping.mirror.vector())
         worker.book.advance(Stage.SENT, Stage.COMMITTED)
         evaluated = worker.book.advance(Stage.BEGUN, Stage.COMMITTED)
-        report, worker.report = worker.report, f.Progress()
+        report, worker.reporter.report = worker.reporter.report, f.Progress()
         if evaluated or report.warnings:
             self.worker.host.send(f.Progress(used=evaluated, warnings=report.warnings))
         engine = self.helping or self._become_helper()
@@ -145,14 +145,14 @@ class SharingParticipant:
                     opening,
                     micro_batches,
                     engine.version,
-                    worker.has_other_data,
+                    worker.status.has_other_data,
                     worker.host.last_job,
                     until is not None,
                 )
                 answer = worker.ask_now(request)
-                worker.learn(answer.bulletin)
-            worker.has_other_data |= answer.job is not None and answer.job.has_other_data
-            worker.failures = 0
+                worker.status.learn(answer.bulletin)
+            worker.status.has_other_data |= answer.job is not None and answer.job.has_other_data
+            worker.faults.lost_connections = 0
             self._follow(engine, answer)
             if (job := answer.job) is not None:
                 self.worker.host.last_job = job.serial
@@ -165,7 +165,7 @@ class SharingParticipant:
             elif self.choose_job is not None and not (job and job.is_evaluation):
                 answer.job = self.choose_job(opening, answer, worker.now())
             has_nothing = answer.job is None and not (answer.is_over or answer.bulletin.refused)
-            is_idle = worker.role is Role.HELPS and has_nothing
+            is_idle = worker.status.role is Role.HELPS and has_nothing
             answer.bulletin.waits |= is_idle and worker.conduct.is_stopped()
             if answer.bulletin.waits or not is_idle:
                 return answer

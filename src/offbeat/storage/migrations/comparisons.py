@@ -4,7 +4,7 @@ from typing import Any
 
 from ..._base import formats
 from ..._base.json import numbers
-from ..._base.redaction import arguments_digest, without_values
+from ..._base.log import arguments_digest, without_values
 
 Content = dict[str, Any]
 

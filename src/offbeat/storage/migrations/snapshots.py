@@ -6,8 +6,13 @@ The content may also be that of a guest's copy or the outline in a checkpoint, w
 `with_names` and `with_strain` upgrade the server's state of `AddedMoves`, which has changed in formats 6 and 7.
 """
 
+import json
 import math
-from typing import Any
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,9 +21,103 @@ from ...core.clocked import ClockedMethod
 from ...core.method import ServerMethod
 from ...core.tree import leaves, rebuild
 from ...model.layout import WRAPPERS
-from . import added_moves, streams
-from .context import RunContext
-from .unnumbered import changed_buffers
+from .unnumbered import changed_buffers, leases_without_partitions
+
+VECTORS = "x", "owed", "velocity"
+"""The first tensors in the server's state of `AddedMoves`, in formats 4 and 5."""
+SKIPPED = 18
+"""How many tensors come next that a run without workers does not need: the log of updates and the roster."""
+NUMBERS = (
+    "now", "version", "began", "messages", "closes", "changed", "minibatches", "bytes", "codec", "overlaps", "seconds",
+    "size", "speedup", "work", "workers", "position", *"_____", "agreement", "compared", "was_own", "_", "flushed",
+    "is_read", "whole", "calm", "swing", "keeps_momentum", "crowding", "persistence", "delay",
+)  # fmt: skip
+"""What follows them. Each ``_`` is a value within a round. Format 4 ends with ``was_own``, and the rest counts as 0."""
+TERNARY = 2
+"""The number of the ternary codec in those formats."""
+
+
+def with_names(state: Sequence[Tensor]) -> dict[str, Any]:
+    """Return the state of `AddedMoves` in format 6, from the tensors that formats 4 and 5 have in a row."""
+    numbers = zip(NUMBERS, state[len(VECTORS) + SKIPPED :], strict=False)
+    saved: dict[str, Any] = dict.fromkeys(NUMBERS, 0.0) | {name: float(t) for name, t in numbers if name != "_"}
+    saved |= {name: bool(saved[name]) for name in ("was_own", "is_read", "keeps_momentum")}
+    saved |= {"version": int(saved["version"]), "round": _round(saved)}
+    saved["is_coasting"] = True  # `owed` already has the momentum of the next round
+    return saved | dict(zip(VECTORS, state, strict=False))
+
+
+def with_strain(saved: dict[str, Any]) -> dict[str, Any]:
+    """Return the state of `AddedMoves` in format 7. Format 6 derived the strain from its swing."""
+    visible = 0.65 if saved["round"]["codec"] >= TERNARY else 1.0  # the codec's errors hide the rest
+    plan = {name: value for name, value in saved["round"].items() if name != "is_probing"}
+    return saved | {"strain": min(1.0, max(0.0, saved["swing"] / visible - 0.45) / 0.3), "round": plan}
+
+
+def _round(saved: dict[str, Any]) -> dict[str, Any]:
+    """The plan of the round in which the snapshot was taken."""
+    size, work, workers = max(1.0, saved["size"]), saved["work"], int(saved["workers"])
+    return {
+        "codec": int(saved["codec"]),
+        "overlaps": bool(saved["overlaps"]),
+        "seconds": saved["seconds"],
+        "size": size,
+        "speedup": saved["speedup"],
+        "patience": 0.0,
+        "dense_delay": 0.0,
+        "gain": _gain(saved, size, work / size),
+        "turns": [[place, 0.0, 1, work / workers] for place in range(workers)],
+        "standby": [],
+    }
+
+
+def _gain(saved: dict[str, Any], size: float, steps: float) -> list[float]:
+    """The fields of the `Gain` with which that round of ``steps`` has begun.
+
+    These formats computed it when they needed it.
+    """
+    tolerated = 0.35 * min(1.0, saved["calm"] / 80)
+    c = max(0.0, saved["agreement"] - tolerated) / (1 - tolerated)
+    total = max(1.0, size * min(1.0, (1 + 0.2 * (1 - c)) / (1 + (size - 1) * c)))
+    total = min(total, 1.5) if saved["keeps_momentum"] else total
+    steep = 0.45 * math.sqrt(4 / max(steps, 4))
+    strain = min(1.0, max(0.0, saved["swing"] - steep) / (0.75 - steep))
+    rate = max(min(total, 1.5), total**0.25) ** (1 - strain) * max(0.7, 1 / size) ** strain
+    divisor, damping = max(size, saved["whole"]), saved["delay"] * (1 - saved["persistence"] ** 2)
+    if damping > 0:
+        total = min(total, max(1.0, rate, rate * (size / divisor) / damping))
+    return [total, rate, divisor, 1 - rate / total * (size / divisor)]
+
+
+Parse = Callable[[str], Any]
+
+
+class RunContext(NamedTuple):
+    """What an upgrade needs to know that an old snapshot lacks. It is read beforehand from other files of the run."""
+
+    header: Mapping[str, Any] = {}
+    """The header of the run's trace; empty without one, as in a guest's copy."""
+    entries: Sequence[Any] = ()
+    """The descriptions of the model's frozen parameters and buffers. Only formats up to 3 need them."""
+    parse: Parse | None = None
+    """Makes a method or a task from its ``repr``. Only formats up to 5 need it, and no guest's copy is that old."""
+
+    @classmethod
+    def of(cls, snapshot: Path, number: int, parse: Parse | None) -> RunContext:
+        """Read the context of the file ``snapshot``, which has the format ``number``."""
+        header, entries = {}, ()
+        with suppress(OSError, ValueError), open(snapshot.parent.parent / "trace.jsonl", "rb") as trace:
+            header = dict(json.loads(trace.readline()))
+        if number <= 3:
+            with suppress(OSError, RuntimeError, pickle.UnpicklingError):  # the host reports that
+                entries = torch.load(snapshot.with_name("shared-state.pt"), "meta", weights_only=True)["account"][0]
+        return cls(header, entries, parse)
+
+    def value(self, text: str) -> Any:
+        """The method or the task with this ``repr``."""
+        assert self.parse is not None
+        return self.parse(text)
+
 
 Content = dict[str, Any]
 
@@ -105,7 +204,7 @@ def upgrade_4(content: Content, run: RunContext) -> Content:
 def upgrade_5(content: Content, run: RunContext) -> Content:
     """Format 6 has the workers' tallies, and names in the state of `AddedMoves`."""
     if isinstance(run.value(content["method"]), ClockedMethod):
-        content = content | {"state": added_moves.with_names(content["state"])}
+        content = content | {"state": with_names(content["state"])}
     return _with_leases(content, tallies={})
 
 
@@ -113,11 +212,11 @@ def upgrade_6(content: Content, run: RunContext) -> Content:
     """Format 7 has the strain of `AddedMoves`."""
     part = "numbers" if "numbers" in content else "state"
     is_clocked = isinstance(content.get(part), dict) and "round" in content[part]
-    return content | {part: added_moves.with_strain(content[part])} if is_clocked else content
+    return content | {part: with_strain(content[part])} if is_clocked else content
 
 
 def upgrade_7(content: Content, run: RunContext) -> Content:
-    """Format 8 has the `CheckpointLine`, the `Origins`, and who has done the work. Without origins, the run's seed
+    """Format 8 has the `CheckpointLineage`, the `Origins`, and who has done the work. Without origins, the run's seed
     decides the order of the data."""
     return {"optimizer_name": "", "inherited": {}, "helped": {}} | _with_leases(content, line=(0, ""), origins=None)
 
@@ -147,7 +246,7 @@ def upgrade_10(content: Content, run: RunContext) -> Content:
     if "epochs of the script" in notes:  # it may resume itself, which an optimizer with a state then shows
         notes = notes | {"loaded by the first process": f"[{2**31}, 0]"}
     notes = _without(notes, "launched as exact", *UNUSED_NOTES)
-    leases = streams.leases_without_partitions(content["leases"]) | {"notes": notes, "samples": []}
+    leases = leases_without_partitions(content["leases"]) | {"notes": notes, "samples": []}
     return content | {"choices": choices, "leases": leases}
 
 

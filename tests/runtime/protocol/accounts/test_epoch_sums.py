@@ -2,8 +2,8 @@
 
 import pytest
 
-from offbeat.runtime.protocol.accounts.epoch_sums import EpochSums, Part
 from offbeat.runtime.protocol.accounts.minibatches import PassKey
+from offbeat.runtime.protocol.accounts.sums import EpochSums, Part
 
 pytestmark = pytest.mark.quick
 

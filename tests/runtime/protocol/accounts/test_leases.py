@@ -9,10 +9,9 @@ from hypothesis import strategies as st
 
 from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
-from offbeat.runtime.protocol.accounts.done import Done
 from offbeat.runtime.protocol.accounts.jobs import Role
 from offbeat.runtime.protocol.accounts.leases import Leases
-from offbeat.runtime.protocol.accounts.minibatches import COUNTED, TASK, Lease, Opening
+from offbeat.runtime.protocol.accounts.minibatches import COUNTED, TASK, Done, Lease, Opening
 from offbeat.runtime.protocol.accounts.pass_table import KEPT
 from offbeat.runtime.protocol.accounts.requests import (
     AskEpoch,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from offbeat.runtime.protocol.accounts import note_table as table
+from offbeat.runtime.protocol.accounts import notes as table
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.notes import Notes

@@ -9,12 +9,11 @@ import pytest
 from offbeat.errors import LinkLost
 from offbeat.runtime.protocol.accounts import requests as r
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
-from offbeat.runtime.protocol.accounts.done import Done
-from offbeat.runtime.protocol.accounts.epoch_sums import Part
 from offbeat.runtime.protocol.accounts.leases import Leases
-from offbeat.runtime.protocol.accounts.minibatches import Opening, PassKey
+from offbeat.runtime.protocol.accounts.minibatches import Done, Opening, PassKey
+from offbeat.runtime.protocol.accounts.requests import SharedLRs
 from offbeat.runtime.protocol.accounts.samples import Column
-from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
+from offbeat.runtime.protocol.accounts.sums import Part
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker.host_link import checked_answer
 
@@ -25,9 +24,9 @@ REQUESTS = (
     r.CheckIn(), r.LeaseRequest(PASS, 2), r.AskPlace(PASS), r.EndPass(PASS, 3), r.SkipFirst(PASS, 1), r.KeepLast(PASS),
     r.CompareData(PASS, [Column(0, 0.0, [1.0])]), r.AskEpoch(2), r.StopRun(), r.AskDone(0), r.ContinueFrom(Done(0, 1, 4, [])),
     r.AskOrigin(0, 1, "states"),
-    r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareRates(SharedRates(1, 0, 1, 0, (0.1,), (1.0,))),
+    r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareLRs(SharedLRs(1, 0, 1, 0, (0.1,), (1.0,))),
     r.AddPart(Part(PassKey(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
-    r.DeclareSharing(8), r.Announce("it shares"), r.Lead(3), r.StayNear(20), r.AskJob(PASS, 8), r.AskMove(), r.AskCheckpoint(),
+    r.DeclareSharing(8), r.Announce("it shares"), r.Lead(3), r.StayNear(20), r.AskJob(PASS, 8), r.AskWeightDelta(), r.AskCheckpoint(),
     r.AskMainPass(0, 1), r.PassBarrier(PassKey(0, 0), 1), r.RefuseRun("its sum is wrong"),
 )  # fmt: skip
 each_request = pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: type(asked).__name__)

@@ -9,10 +9,9 @@ from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.lifecycle import RunLifecycle
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening
-from offbeat.runtime.protocol.accounts.requests import LeaseRequest
-from offbeat.runtime.protocol.accounts.shared_rates import SharedRates
+from offbeat.runtime.protocol.accounts.requests import LeaseRequest, SharedLRs
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.hosting.checks import Checks
+from offbeat.runtime.protocol.hosting.records import Checks
 from offbeat.runtime.protocol.wire.frames import Progress
 from offbeat.trace import Load
 from tests.auto.test_real_runs import DATA, make, together
@@ -23,7 +22,7 @@ FULL = Progress(
     losses=[1.0],
     compute=[0.1],
     waited=[0.2],
-    rates=[0.3],
+    lrs=[0.3],
     scheduled=True,
     settings=[[0.3]],
     absent=[(0, 2)],
@@ -46,7 +45,7 @@ FULL = Progress(
     handed_in=True,
     is_back=True,
     since_reply=0.1,
-    shared_rates=SharedRates(0, 0, 1, 0, (0.1,), (1.0,)),
+    shared_lrs=SharedLRs(0, 0, 1, 0, (0.1,), (1.0,)),
     marks=[(0, [1.0])],
     shared={0: {"spared": 0.5}},
 )

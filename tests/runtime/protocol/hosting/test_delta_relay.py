@@ -3,7 +3,7 @@
 import torch
 
 from offbeat.core.tiles import Bits
-from offbeat.shared_steps.host.relay import WINDOW, FollowingHelper, DeltaRelay, RelayedDelta
+from offbeat.shared_steps.host.roles import WINDOW, DeltaRelay, FollowingHelper, RelayedDelta
 
 PIECES = 5
 

@@ -12,7 +12,7 @@ from offbeat.runtime.protocol.hosting.needs import MIN_STAGING, PROCESS, Needs
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Effect, Log, Opened, Received, Transmit
 from offbeat.runtime.protocol.wire.framing import DTYPES
-from tests.support.host_machine import new_state
+from tests.support.host_harness import new_state
 from tests.support.runs import Processes, ServerThread, connect_worker, run_workers
 
 pytestmark = pytest.mark.quick

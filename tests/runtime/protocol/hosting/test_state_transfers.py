@@ -15,7 +15,7 @@ from torch import Tensor, nn
 import offbeat as ob
 from offbeat._base.formats import Corrupt
 from offbeat.names import read
-from offbeat.run_folder.archive import STATE, Archive
+from offbeat.run_folder.archive import STATE, Archive, FileVault
 from offbeat.runtime.net import network
 from offbeat.runtime.net.connection import Connection
 from offbeat.runtime.protocol.config import RunConfig
@@ -28,13 +28,12 @@ from offbeat.runtime.worker.host_link import HostLink
 from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
 from offbeat.storage.migrations import unnumbered
-from offbeat.storage.vault import FileVault
 from offbeat.tensors import description as model
 from offbeat.tensors import tensor_bytes
 from offbeat.tensors.description import StateAccount, StateEntry
 from offbeat.tensors.digests import digest_and_sum
 from offbeat.tensors.model_state import ModelState
-from tests.support.host_machine import HostHarness
+from tests.support.host_harness import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
 from tests.support.runs import Processes, ServerThread, make_logger, wait_until
 
@@ -132,8 +131,8 @@ def test_equal_large_tensors_do_not_travel(run: Run) -> None:
     assert run.enter("a", Adapted(1)).requested == [SCALE]
     second = run.enter("b", Adapted(1))
     assert second.requested == second.provided == []
-    state = run.machine.model_state
-    assert list(state.state_dict({"adapter": torch.ones(2)})) == ["adapter", "scale"]
+    state = run.state.model_state
+    assert list(state.module_state_dict({"adapter": torch.ones(2)})) == ["adapter", "scale"]
     assert "without 2 of its frozen parameters and buffers (0.0 MB: base, table)" in state.omission
     assert "strict=False" in state.omission
 
@@ -142,11 +141,11 @@ def test_a_worker_on_the_machine_of_the_host_completes_the_model(run: Run) -> No
     run.enter("far", net := Adapted(1))
     assert run.enter("near", Adapted(1), is_local=True).requested == [BASE, TABLE]
     assert run.enter("also near", Adapted(1), is_local=True).requested == []
-    state, loaded = run.machine.model_state, Adapted(2)
-    loaded.load_state_dict(state.state_dict({"adapter": torch.ones(2)}))
+    state, loaded = run.state.model_state, Adapted(2)
+    loaded.load_state_dict(state.module_state_dict({"adapter": torch.ones(2)}))
     assert same_frozen(loaded, net)
     assert not state.omission
-    assert list(state.content()["data"]) == [SCALE]
+    assert list(state.state_dict()["data"]) == [SCALE]
 
 
 def test_a_host_without_room_takes_no_copy(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -186,7 +185,7 @@ def test_a_newcomer_gets_what_differs_from_a_supplier_and_the_next_one_from_the_
     assert same_frozen(nets[2], Adapted(0))
     assert len(run.frames("a", f.AskState)) == 1
     assert "supply of a" not in run.open_links
-    assert ("base" in run.machine.model_state.state_dict({})) == whole
+    assert ("base" in run.state.model_state.module_state_dict({})) == whole
 
 
 def test_only_the_tensor_that_differs_is_fetched(run: Run) -> None:
@@ -254,7 +253,7 @@ def test_a_supplier_that_never_answers_does_not_hold_a_newcomer_for_ever(run: Ru
     assert len(run.frames("a", f.AskState)) == ATTEMPTS
     assert run.logged("worker 0 was asked for frozen parameters, and has not connected within 20 s")
     assert run.refusal("b").code == "refused"
-    assert list(run.machine.sessions) == [0]
+    assert list(run.state.sessions) == [0]
 
 
 def test_a_tensor_that_training_has_changed_is_passed_on_as_it_is_now(run: Run) -> None:
@@ -286,7 +285,7 @@ def test_a_full_disk_stops_only_the_workers_that_need_it(run: Run, monkeypatch: 
     run.enter("b", Adapted(2))
     run.supply("a")
     assert "No space left on device): make room" in run.refusal("b").reason
-    assert list(run.machine.sessions) == [0]
+    assert list(run.state.sessions) == [0]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="a mapped file cannot be deleted there")
@@ -305,14 +304,14 @@ def test_a_file_that_was_deleted_is_fetched_again(run: Run) -> None:
 
 def test_a_resumed_host_has_the_large_tensors_and_its_snapshots_do_not(run: Run, tmp_path: Path) -> None:
     run.enter("a", Adapted(1))
-    run.archive._write_state(run.machine.model_state)
+    run.archive._write_state(run.state.model_state)
     run.enter("b", Adapted(2))
     run.supply("a")
-    run.archive._write_state(run.machine.model_state)
+    run.archive._write_state(run.state.model_state)
     assert list(torch.load(tmp_path / "snapshots" / STATE)["data"]) == [SCALE]
     resumed = Run(tmp_path)
     resumed.join("first", torch.zeros(2))
-    resumed.machine.transfers.model_state = resumed.archive.read_state()
+    resumed.state.run.model_state = resumed.archive.read_state()
     resumed.enter("c", late := Adapted(3))
     resumed.take("c")
     assert same_frozen(late, Adapted(1))
@@ -334,8 +333,8 @@ def test_the_state_of_an_older_run_compares_right(has_data: bool) -> None:
     shared = FrozenState(Adapted(1))
     data = {k: shared.bytes_of(k) for k in range(3)} if has_data else {}
     old = {"account": [[tuple(entry) for entry in shared.entries], shared.keys, shared.sums, True], "data": data}
-    state = ModelState.restored(
-        ModelState.restored(unnumbered.model_state(old, lambda data: digest_and_sum(data)[0])).content()
+    state = ModelState.from_state_dict(
+        ModelState.from_state_dict(unnumbered.model_state(old, lambda data: digest_and_sum(data)[0])).state_dict()
     )
     assert state.compare(FrozenState(Adapted(2)).account()) == [BASE, TABLE, SCALE]
     assert state.compare(shared.account()) == []
@@ -368,7 +367,7 @@ def test_a_supply_that_is_not_due_is_refused(run: Run, frames: list[tuple[f.Fram
     for frame, size in frames:
         run.send("it", frame, torch.zeros(size, dtype=torch.uint8))
     assert why in run.refusal("it").reason
-    assert list(run.machine.model_state.data) == [SCALE]
+    assert list(run.state.model_state.data) == [SCALE]
 
 
 def test_a_newcomer_cannot_take_more_than_it_was_sent(run: Run) -> None:
@@ -390,12 +389,12 @@ def test_a_damaged_supply_is_repeated(run: Run, tmp_path: Path) -> None:
             data = torch.empty(0, dtype=torch.uint8) if payload is None else payload
             run.send_bytes("damaged", corrupted_bytes(rng, frame, data) if k == damaged else frame_bytes(frame, data))
         run.disconnect("damaged")
-        run.wait(TIMEOUT + 1 if run.machine.transfers._supply and not run.machine.transfers._supply.connection else 1)
+        run.wait(TIMEOUT + 1 if run.state.transfers._supply and not run.state.transfers._supply.connection else 1)
         if len(run.frames("a", f.AskState)) > 1:
             run.supply("a")
         run.take("b")
         assert same_frozen(late, Adapted(1)), seed
-        assert run.machine.sessions[0].state == State.COMPUTING
+        assert run.state.sessions[0].state == State.COMPUTING
 
 
 @pytest.mark.parametrize(
@@ -478,7 +477,7 @@ def test_a_worker_supplies_while_its_script_computes(serve: Serve, wire: list[in
     frozen = first.base.nbytes + first.table.nbytes
     assert sum(size for size in wire if size > 10_000) == pytest.approx(2 * frozen, rel=1e-3)
     assert max(wire) < tensor_bytes.PART + 100
-    assert run.machine.joins == {0: 1, 1: 1}
+    assert run.state.run.joins == {0: 1, 1: 1}
     Adapted(3, ROWS).load_state_dict(torch.load(run.folder / "model.pt"))
 
 

@@ -10,8 +10,7 @@ import torch
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.simulator.replay import replay
-from offbeat.whole_steps.host import RoundReplies
-from offbeat.whole_steps.turns import LARGE, TRIAL, Turns
+from offbeat.whole_steps.host import LARGE, TRIAL, RoundReplies, Turns
 from tests.support.runs import connect_worker
 
 pytestmark = pytest.mark.quick

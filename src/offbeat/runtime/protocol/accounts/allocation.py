@@ -30,7 +30,7 @@ from statistics import fmean
 
 from .leases import Leases
 from .minibatches import COUNTED, EPOCHS, MAIN, UNOPENED, Lease, Opening, PassKey, RunRound
-from .pass_record import Pass, mismatch
+from .pass_table import Pass, mismatch
 from .requests import Grant, LeaseRequest
 from .samples import OTHER_AFTER_RESTART
 

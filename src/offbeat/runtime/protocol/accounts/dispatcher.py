@@ -6,22 +6,48 @@ from typing import Any, assert_never, cast
 
 from ...._base.log import printable
 from ....errors import RunRefused
-from ....storage.lineage import CheckpointLine
+from ....storage.lineage import CheckpointLineage
 from . import requests as r
 from .allocation import LeaseGranter, PassOpener
-from .done import Tallies
-from .epoch_sums import EpochSums
 from .jobs import Role
 from .lead_limit import LeadLimit
 from .leases import Leases
-from .main_passes import MainPasses
 from .minibatches import MAIN, Opening, PassKey
-from .note_table import LACKING, SHARING, TABLE
-from .notes import Notes
-from .origins import SEEDED, Origins
-from .pass_table import KEPT
+from .notes import LACKING, SHARING, TABLE, Notes
+from .pass_table import KEPT, SEEDED, Origins
+from .requests import MainPass, SharedLRs, newer
 from .samples import Samples
-from .shared_rates import SharedRates, newer
+from .sums import EpochSums, Tallies
+
+
+class MainPasses:
+    """Remembers the last `KEPT` passes that the main worker has opened at this host, also when they are over.
+
+    In shared steps, helpers take the lengths and orders of these passes in the place of their own.
+    """
+
+    def __init__(self) -> None:
+        self._passes: dict[PassKey, tuple[Opening, int | None]] = {}
+
+    def __contains__(self, key: PassKey) -> bool:
+        return key in self._passes
+
+    def open(self, opening: Opening) -> None:
+        _, length = self._passes.get(opening.key, (None, None))
+        self._keep(opening, length if opening.length is None else opening.length)
+
+    def end(self, opening: Opening, length: int) -> None:
+        """Record that a pass has turned out to have ``length`` minibatches."""
+        self._keep(opening, max(0, length))
+
+    def _keep(self, opening: Opening, length: int | None) -> None:
+        self._passes[opening.key] = opening, length
+        if len(self._passes) > KEPT:
+            del self._passes[next(iter(self._passes))]
+
+    def of(self, key: PassKey) -> MainPass:
+        return MainPass(*self._passes.get(key, ()))
+
 
 MOST_LACKING = 16
 """How many texts a run keeps about what its result lacks."""
@@ -46,8 +72,8 @@ class Dispatcher:
         self.lead_limit = LeadLimit(leases)
         self.sums = EpochSums()
         self.tallies = Tallies()
-        self.line = CheckpointLine()
-        self.shared_rates: SharedRates | None = None  # the newest that a script has set
+        self.lineage = CheckpointLineage()
+        self.shared_lrs: SharedLRs | None = None  # the newest that a script has set
         self.try_hold_back: Callable[[int], bool] = lambda worker: False  # see `RunLifecycle.try_hold_back`
         self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
         self.may_wait = True  # whether the method lets the others train while one worker does not
@@ -68,9 +94,9 @@ class Dispatcher:
         self._finished.pop(worker, None)
         return self.leases.leave(worker)
 
-    def learn_rates(self, lrs: SharedRates | None) -> None:
+    def learn_lrs(self, lrs: SharedLRs | None) -> None:
         """Keep the learning rates that a worker reports, unless the run has newer ones."""
-        self.shared_rates = newer(self.shared_rates, lrs)
+        self.shared_lrs = newer(self.shared_lrs, lrs)
 
     def answer[A: r.Response](self, worker: int, request: r.HostRequest[A]) -> A:
         """Carry out the request of a worker that has joined, and return the answer.
@@ -241,8 +267,8 @@ class Dispatcher:
             case r.WriteNote(name, text, keeps_earlier):
                 warning = self.notes.write(name, text, keeps_earlier)
                 return r.NoteText("" if warning else self.notes.read(name), bulletin=r.Bulletin(warning=warning))
-            case r.ShareRates(lrs):
-                self.learn_rates(None if worker in leases.helpers else lrs)
+            case r.ShareLRs(lrs):
+                self.learn_lrs(None if worker in leases.helpers else lrs)
             case r.AddPart(part):
                 return r.SumSoFar(self.sums.add(worker, part, leases.not_beyond(part.key)))
             case r.Tell(text, is_lacking):
@@ -262,7 +288,7 @@ class Dispatcher:
             case r.AskJob():
                 leases.roster.stay(worker).has_other_data = request.has_other_data
                 return r.Assignment()
-            case r.AskMove() | r.Lead():
+            case r.AskWeightDelta() | r.Lead():
                 return r.Assignment()
             case r.CheckIn() | r.AskStandby() | r.DeclareSharing() | r.Announce() | r.RefuseRun():
                 pass
@@ -273,7 +299,7 @@ class Dispatcher:
     def complete(self, bulletin: r.Bulletin, worker: int) -> None:
         """Fill in the facts about the run that every answer to ``worker`` carries."""
         bulletin.refused = bulletin.refused or self.samples.refusal(worker)
-        bulletin.shared_rates = self.shared_rates
+        bulletin.shared_lrs = self.shared_lrs
         bulletin.others = self.tallies.of_others(worker)
         bulletin.wants_sample = self.samples.wants(worker)
         bulletin.front = self.granter.front(worker)
@@ -283,7 +309,7 @@ class Dispatcher:
             bulletin.left = max(0, total - self.leases.used)
         bulletin.slips = self.lead_limit.slips
         bulletin.role = self.role_of(worker)
-        bulletin.wants_checkpoint = bulletin.role is Role.LEADS and not self.line.number
+        bulletin.wants_checkpoint = bulletin.role is Role.LEADS and not self.lineage.number
         bulletin.has_other_data = worker in self.samples.other_helpers
         bulletin.is_doubted = self.samples.is_pending(worker, self.leases.roster.present)
 
@@ -294,8 +320,8 @@ class Dispatcher:
             "origins": self.origins.state_dict(),
             "samples": self.samples.state_dict(),
             "tallies": self.tallies.state_dict(),
-            "line": astuple(self.line),
-            "rates": self.shared_rates and tuple(self.shared_rates),
+            "line": astuple(self.lineage),
+            "rates": self.shared_lrs and tuple(self.shared_lrs),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -305,8 +331,8 @@ class Dispatcher:
         self.origins.load_state_dict(state["origins"])
         self.samples.load_state_dict(state["samples"])
         self.tallies.load_state_dict(state["tallies"])
-        self.line = CheckpointLine(*state["line"])
-        self.shared_rates = SharedRates(*state["rates"]) if state["rates"] else None
+        self.lineage = CheckpointLineage(*state["line"])
+        self.shared_lrs = SharedLRs(*state["rates"]) if state["rates"] else None
 
 
 def _is_progress(request: r.HostRequest[Any]) -> bool:

@@ -26,10 +26,8 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import Any
 
 from ....core.units import Minibatches
-from .done import Done, Rest
-from .minibatches import COUNTED, MAIN, TASK, Lease, Opening, PassKey
-from .pass_record import Numbered, Pass
-from .pass_table import PassTable
+from .minibatches import COUNTED, MAIN, TASK, Done, Lease, Opening, PassKey, Rest
+from .pass_table import Numbered, Pass, PassTable
 from .requests import Handback
 from .roster import Roster, Stay
 

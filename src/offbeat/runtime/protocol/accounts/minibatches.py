@@ -5,10 +5,12 @@ numbered. A `Lease` is one minibatch of a pass. The *position* of a minibatch co
 passes up to it. `leases` keeps the record of who holds which, and `allocation` has the rules.
 """
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Annotated, NamedTuple
 
-from ..fields import Count
+import msgspec
+
+from ..fields import Count, Short
 
 MAIN = 0
 """The number of the main worker."""
@@ -118,3 +120,40 @@ def remedy(leases: Iterable[Lease]) -> str:
         return f"{lower_lr}, or look for values that are not finite in the data"
     more = f" and {len(named) - 8} more" if len(named) > 8 else ""
     return f"look for values that are not finite in the data of {', '.join(named[:8])}{more}, or {lower_lr}"
+
+
+class Rest(NamedTuple):
+    """What is left of an unfinished pass, as a script's own checkpoint stores it. The fields are as in `SavedPass`."""
+
+    number: Count
+    length: Count | None
+    order: Short
+    first: Count
+    next: Count
+    left: Sequence[Count]  # the minibatches before `next` that are not in the model
+    origin: Annotated[str, msgspec.Meta(max_length=1 << 18)] = ""  # see `Origins`; empty: it is listed from the seed
+
+
+class Done(NamedTuple):
+    """Which minibatches of one series of passes are in the run's model. A script's own checkpoint stores this."""
+
+    series: int
+    passes: Count  # all before this number are done, except for the `rests`
+    length: Count  # of each; 0: unknown
+    rests: Sequence[Rest]
+    number: Count = 0  # of the pass in which the script continues
+
+    @property
+    def oldest(self) -> int:
+        """The number of the first pass that is not done."""
+        return min((rest.number for rest in self.rests), default=self.passes)
+
+    @property
+    def minibatches(self) -> int:
+        """How many minibatches are done, if their `length` is known."""
+        return self.passes * self.length + self.extent[1]
+
+    @property
+    def extent(self) -> tuple[int, int]:
+        """A sort key that grows as the run goes on, by which a checkpoint is compared with the run."""
+        return self.passes, -sum((rest.length or rest.next) - rest.next + len(rest.left) for rest in self.rests)

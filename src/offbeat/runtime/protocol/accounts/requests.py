@@ -9,16 +9,43 @@ from collections.abc import Sequence
 from typing import Annotated, Literal, NamedTuple, Self, get_args
 
 import msgspec
+from msgspec import Meta
 
 from ...._base.log import printable
 from ....storage.lineage import CheckpointName
 from ..fields import Count, Short
-from .done import Done, Tally
-from .epoch_sums import Part, Whole
 from .jobs import HelperJob, Role
-from .minibatches import Lease, Opening, PassKey, RunRound
+from .minibatches import Done, Lease, Opening, PassKey, RunRound
 from .samples import Sample
-from .shared_rates import SharedRates
+from .sums import Part, Tally, Whole
+
+MAX_GROUPS = 4096
+"""The most parameter groups whose learning rates are shared."""
+MAX_LR = 1e300
+
+Numbers = Annotated[tuple[Annotated[float, Meta(ge=0, le=MAX_LR)], ...], Meta(max_length=MAX_GROUPS)]
+"""One learning rate, or one factor, for each parameter group."""
+
+
+class SharedLRs(NamedTuple):
+    """The learning rates after a script has changed them by itself, as they travel between workers and their host.
+
+    Of two such tuples, the greater one is the newer one. Reports and grants carry the newest that their sender knows,
+    and each receiver keeps the newer of that and its own. So a lost frame, or a host that has resumed from an older
+    snapshot, needs no further care.
+    """
+
+    number: Count  # the number of the pass that the script was in
+    position: Count  # of its minibatch in the run; 0: the change was made before the pass
+    serial: Count  # one more than that of the newest change that the worker knew
+    worker: Count
+    lrs: Numbers
+    factors: Numbers  # the product of all such changes so far, without those of schedulers that count
+
+
+def newer(a: SharedLRs | None, b: SharedLRs | None) -> SharedLRs | None:
+    """The newer of two changes; None stands for no change."""
+    return a or b if a is None or b is None else max(a, b)
 
 
 class Handback(NamedTuple):
@@ -43,7 +70,7 @@ class Bulletin(msgspec.Struct, array_like=True):
     """Why the request is refused, or why the worker must stop; else empty. The answer then has no content."""
     warning: str = ""
     """A warning for the worker's log, or empty."""
-    shared_rates: SharedRates | None = None
+    shared_lrs: SharedLRs | None = None
     """The newest learning rates that a script has set; None if none has."""
     others: Tally = Tally()
     """The totals of all other workers."""
@@ -256,7 +283,7 @@ class AskJob(PassRequest[Assignment]):
     """Whether it is done with the pass, and takes only jobs of an evaluation until the main worker goes on."""
 
 
-class AskMove(HostRequest[Assignment]):
+class AskWeightDelta(HostRequest[Assignment]):
     """Requests the weight deltas that a helper lacks, without a job.
 
     They come before the answer, whose `Assignment.is_over` says that no further one will.
@@ -415,10 +442,10 @@ class RefuseRun(HostRequest[Noted]):
     text: Annotated[str, msgspec.Meta(max_length=2000)]
 
 
-class ShareRates(HostRequest[Noted]):
+class ShareLRs(HostRequest[Noted]):
     """Reports learning ``lrs`` that the worker's script has set, for all workers."""
 
-    lrs: SharedRates
+    lrs: SharedLRs
 
 
 class SumSoFar(Response):
@@ -445,8 +472,8 @@ class AskTally(HostRequest[OwnTally]):
 
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
-    | ContinueFrom | ReadNote | WriteNote | ShareRates | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
-    | Announce | StayNear | Lead | AskMove | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun | PassBarrier
+    | ContinueFrom | ReadNote | WriteNote | ShareLRs | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
+    | Announce | StayNear | Lead | AskWeightDelta | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun | PassBarrier
 )  # fmt: skip
 RequestAtEnd = ReadNote | WriteNote | Tell | AddPart
 """What a worker may ask after it has left."""

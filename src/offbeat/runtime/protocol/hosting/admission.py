@@ -11,14 +11,13 @@ import torch
 from ...._base.throughput import tuning_header
 from ....auto.choice import Automatic
 from ....core.clocked import ClockedMethod
-from ....core.descent import Rule
+from ....core.descent import Rule, form_difference, grouped
 from ....core.fragments import Contiguous, Fragments, tensors_of
-from ....core.groups import form_difference, grouped
+from ....core.lr import local_rule
 from ....core.method import Method, ServerMethod
-from ....core.rates import local_rule
 from ....core.server_optimizer import served_with
 from ....model.layout import Layout, ParameterEntry
-from ....storage.migrations.methods import texts_of
+from ....storage.migrations.unnumbered import texts_of
 from ....tensors.description import SAME_DTYPE, SAME_RANGE, ModelDescription, difference
 from ..config import RunConfig
 from ..wire.frames import Hello
@@ -272,7 +271,7 @@ class Admission:
             "whole": self.whole,
             "dtype": DTYPES.index(self.dtype),
             "shard": list(self.config.shard),
-            "description": self.description.content(),
+            "description": self.description.state_dict(),
             "seed": self.seed,
         }
 
@@ -307,4 +306,4 @@ class Admission:
         self.layout_open = saved["layout"] is None
         self.parameters, self.whole = saved["parameters"], saved["whole"]
         self.dtype = DTYPES[saved["dtype"]]
-        self.description = ModelDescription.restored(saved["description"], self.layout)
+        self.description = ModelDescription.from_state_dict(saved["description"], self.layout)

@@ -58,7 +58,7 @@ class CheckpointTransport:
                 self._busy_until = now
             case f.GradientPiece() | f.JobDone() | f.Publish(audience=[_, *_]):
                 self._busy_until = now + EXCHANGE
-            case f.MovePiece() if now < self._busy_until:
+            case f.WeightDeltaPiece() if now < self._busy_until:
                 self._busy_until = now + EXCHANGE
             case f.PartTaken(wants_more):
                 self._on_receipt(session, wants_more, now)

@@ -73,7 +73,7 @@ class JoinHandler:
         run, admission, first = self._run, self._run.admission, not self._mode().model.exists
         joining = {s.worker: s.process for s in run.links.values() if s.state == State.JOINING}
         run.lifecycle.has_main = not (hello.problem if first else admission.problem)
-        if first and (joining or run.lifecycle.holds_back(hello.worker or 0, run.now)):
+        if first and (joining or run.lifecycle.try_hold_back(hello.worker or 0, run.now)):
             session.state = State.QUEUED
             return
         if first:
@@ -127,7 +127,7 @@ class JoinHandler:
             gain=config.gain or 1.0,
             adapts=config.adaptation,
             is_automatic=admission.automatic is not None,
-            checkpoint=run.dispatcher.line.stands_at if worker == MAIN else "",
+            checkpoint=run.dispatcher.lineage.stands_at if worker == MAIN else "",
             **extra,
         )
         run.send(session, welcome)
@@ -191,7 +191,7 @@ class JoinHandler:
         A script that is training cannot go back, so it gets a `RestartRefusal` once the run has done so. Without a
         launcher nobody might start it again, so it goes on as it is, and the run gives up its checkpoints.
         """
-        lineage = self._run.dispatcher.line
+        lineage = self._run.dispatcher.lineage
         if hello.standing == "goes on" or (hello.standing == "cut off" and not self._run.config.has_launcher):
             lineage.end()
         if lineage.number and self._is_checkpoint_chosen and hello.standing == "cut off":
@@ -203,8 +203,8 @@ class JoinHandler:
     def admit_main(self) -> None:
         """Let the main worker join, because the run stands at its newest checkpoint, or does not go back to any."""
         self.awaits_checkpoint, self._is_checkpoint_chosen = False, True
-        if not self._run.dispatcher.line.stands_at:
-            self._run.dispatcher.line.end()
+        if not self._run.dispatcher.lineage.stands_at:
+            self._run.dispatcher.lineage.end()
         self.admit_queued()
 
     # the first model

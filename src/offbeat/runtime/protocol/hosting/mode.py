@@ -84,7 +84,7 @@ class HostedRun[S: Session]:
         self.leases = Leases(config.gradients, config.workers)
         self.dispatcher = Dispatcher(self.leases)
         self.lifecycle = RunLifecycle(config, self.leases, self.sessions, now, resumed)
-        self.dispatcher.holds_back = lambda worker: self.lifecycle.holds_back(worker, self.now)
+        self.dispatcher.try_hold_back = lambda worker: self.lifecycle.try_hold_back(worker, self.now)
         self.records = Records(self.lifecycle, self.dispatcher, self.emit, lambda: self.seconds)
         self.admission = Admission(config, parse)
         self.model_state = ModelState()
@@ -168,7 +168,7 @@ class HostedRun[S: Session]:
         if not self.resumed or session.moments or (self.records.gradients and self.leases.is_exhausted):
             self.lifecycle.finish(session.worker)
             if session.worker == MAIN:
-                self.dispatcher.line.end()
+                self.dispatcher.lineage.end()
 
     @property
     def enders(self) -> list[S]:
@@ -189,7 +189,7 @@ class HostedRun[S: Session]:
         pilot = self.records.pilot
         if pilot is None or self.lifecycle.finished or self.enders:
             return False
-        return pilot.change is not None or pilot.retreat(reason)
+        return pilot.change is not None or pilot.try_roll_back(reason)
 
 
 class HostModel:

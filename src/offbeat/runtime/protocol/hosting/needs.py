@@ -6,13 +6,12 @@ from typing import NamedTuple
 
 import torch
 
-from ....core.descent import SGD, Adam, Rule
-from ....core.founding import common_part
+from ....core.descent import SGD, Adam, Grouped, Rule
 from ....core.gossip import GossipMethod
-from ....core.groups import Grouped
+from ....core.lr import local_rule
+from ....core.membership import common_part
 from ....core.method import Method, ServerMethod
 from ....core.periodic import PeriodicMethod
-from ....core.rates import local_rule
 from ....core.tree import is_unused, leaves
 
 MIN_STAGING = 1 << 26

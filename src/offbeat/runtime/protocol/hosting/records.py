@@ -9,29 +9,111 @@ that are not trained.
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ...._base.log import printable
-from ...._base.redaction import without_secrets
-from ....auto.best import BestModel
+from ...._base.log import printable, without_secrets
 from ....auto.pilot import Pilot
-from ....auto.watchdog import Vitals
+from ....auto.watchdog import BestModel, Vitals
 from ....core.units import Minibatches, Steps, Usage
 from ....trace import Event as Gradient
 from ....trace import Incident, Load, Note, Notice, Traffic
 from ..accounts.dispatcher import Dispatcher, opened_by
-from ..accounts.done import Tally
 from ..accounts.jobs import Role
 from ..accounts.lifecycle import RunLifecycle
 from ..accounts.minibatches import MAIN, Lease, remedy
+from ..accounts.notes import LACKING, Notes
 from ..accounts.requests import CompareData, HostRequest, LeaseRequest, Response, Tell
+from ..accounts.sums import Tally
 from ..wire import frames as f
 from ..wire.events import INFO, WARNING, Effect, Log, Record
-from .checks import Checks
+from ..wire.frames import Progress
 from .save_schedule import usual_interval
 from .sessions import Session, State
+
+UNUSED = 0.01
+"""A run has failed if more than this share of its minibatches were never used."""
+APART = 0.1
+"""Models differ if their distance exceeds this fraction of how far they have moved. Processors of different kinds round
+differently, so equal steps need not give equal bits."""
+KEPT_MARKS = 16
+"""Marks that wait for those of other peers."""
+
+
+class Shortfall(NamedTuple):
+    """A final check that a run has not passed, with the message for the user."""
+
+    text: str
+    is_failure: bool  # else the model is sound, and the result lacks something
+
+
+class Checks:
+    """Collects what is wrong with a run while it trains, and lists its `shortfalls` at the end."""
+
+    def __init__(self, lifecycle: RunLifecycle, notes: Notes) -> None:
+        self.notes = notes
+        self.lifecycle = lifecycle
+        self.leases = lifecycle.leases
+        self.findings: list[str] = []
+        """What other checks have found incomplete."""
+        self._marks: OrderedDict[int, tuple[int, list[float]]] = OrderedDict()  # by round: the first peer, and its mark
+        self._origin: list[float] | None = None  # the first mark
+        self._parted = ""
+
+    def observe(self, worker: int, report: Progress) -> str:
+        """Compare the marks of the model in a peer's report with those of other peers. Returns a warning the first time
+        that they differ, and otherwise an empty text.
+        """
+        for round, mark in report.marks if not self._parted else ():
+            other, theirs = self._marks.setdefault(round, (worker, mark))
+            self._origin = self._origin or mark
+            if len(self._marks) > KEPT_MARKS:
+                self._marks.popitem(last=False)
+            if other != worker and _differ(mark, theirs, self._origin):
+                self._parted = (
+                    f"workers {min(worker, other)} and {max(worker, other)} have different models in round {round}, "
+                    "because their optimizers take different steps with the same gradients; the result is a mean of "
+                    "these models. Give all workers the same optimizer, settings and state, or name no method"
+                )
+                return self._parted
+        return ""
+
+    def shortfalls(self) -> list[Shortfall]:
+        """The checks that do not hold for a run that ends now."""
+        leases = self.leases
+        if leases.refusal:
+            return [Shortfall(leases.refusal, True)]
+        found = [Shortfall(self._parted, True)] if self._parted else []
+        found += [Shortfall(text, False) for text in (*self.findings, *(self.notes.value(LACKING) or ()))]
+        found += [Shortfall(text, True) for text in leases.other_lengths[:1]]
+        if unused := leases.unused:
+            text = (
+                f"minibatches that were never used: {unused}. They were assigned to workers that were lost or left, "
+                "and the others had ended their loops. Resume the run to use them"
+            )
+            found.append(Shortfall(text, unused > max(1, UNUSED * leases.used)))
+        if passes := [key.number for key in leases.unopened]:
+            text = f"no worker has trained on passes {passes[0]} to {passes[-1]}: the scripts have resumed behind them"
+            found.append(Shortfall(text, any(key.is_first_of_epoch for key in leases.unopened)))
+        if self.lifecycle.lacks_main:
+            text = "the script of worker 0 has not come to its end, so it has not saved its result. Resume the run for that"
+            found.append(Shortfall(text, False))
+        return found
+
+    @property
+    def skipped(self) -> str:
+        """Says how many minibatches the scripts of all workers have skipped, as they would alone; empty if none."""
+        stepless = self.leases.passes.stepless()
+        text = f"{stepless:,} of {self.leases.used + stepless:,} minibatches have led to no step, because the script has skipped them"
+        return text if stepless else ""
+
+
+def _differ(mark: list[float], other: list[float], origin: list[float]) -> bool:
+    if not len(mark) == len(other) == len(origin):
+        return True
+    return math.dist(mark, other) > APART * math.dist(mark, origin) + 1e-5 * math.hypot(*mark)
+
 
 IN_A_ROW = 5
 """Consecutive steps at which two workers must be equal before they count as duplicates."""
@@ -193,7 +275,7 @@ class Records:
             self.leases.offer(session.worker, report.skipped, report.trained)
             self.leases.use(session.worker, report.used)
             self.dispatcher.lead_limit.note_used(session.worker, report.used)
-            self.dispatcher.learn_rates(report.shared_rates)
+            self.dispatcher.learn_lrs(report.shared_lrs)
             self.add_failures(session, report.failed)
 
     def add_failures(self, session: Session, leases: Sequence[Lease]) -> None:
@@ -233,11 +315,11 @@ class Records:
         self.last_gradient_at = now
         if session.worker == 0:
             self.lifecycle.begin()
-        self.dispatcher.line.stands_at = ""
+        self.dispatcher.lineage.stands_at = ""
         if self.dispatcher.role_of(session.worker) is not Role.LEADS:
-            self.dispatcher.line.end()
+            self.dispatcher.lineage.end()
         losses, compute, waited, rates = (
-            _padded(values, count) for values in (report.losses, report.compute, report.waited, report.rates)
+            _padded(values, count) for values in (report.losses, report.compute, report.waited, report.lrs)
         )
         sent = report.sent + [0] * count
         overdue = set(report.overdue)

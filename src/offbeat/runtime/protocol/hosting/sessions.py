@@ -63,7 +63,7 @@ DUE: dict[State, Kinds] = {
     State.ENDING: ANYTIME | {f.AwaitEnd, f.AskModel, f.AskHost, f.SetValues, f.StateTensor},
     State.CALLING: frozenset(),
     State.COMPUTING: JOINED | SHARED | ANSWERS | {f.Push, f.AskModel, f.AskHost, f.Model},
-    State.PUBLISHING: ANYTIME | ANSWERS | {f.MovePiece},
+    State.PUBLISHING: ANYTIME | ANSWERS | {f.WeightDeltaPiece},
     State.HELD: ANYTIME | {f.AskSums},
     State.SUMMING: ANYTIME | {f.Sums},
     State.WAITING: ANYTIME | ANSWERS | {f.PieceTaken, f.PartTaken},

@@ -22,8 +22,8 @@ import msgspec
 from msgspec import Meta
 
 from ...._base.formats import Corrupt
-from ...._base.hash_seed import DEFAULT_SEED, SEED_PATTERN
 from ...._base.log import printable
+from ...._base.seeds import DEFAULT_SEED, SEED_PATTERN
 from ....core.tiles import Bits
 from ....model.layout import ParameterEntry
 from ....storage.lineage import CheckpointName, ScriptStanding
@@ -31,9 +31,8 @@ from ....tensors.description import ModelDescription, StateAccount, TensorChange
 from ....trace import Load
 from ..accounts.jobs import AuditResult, HelperJob, InputProblem, JobExtent, Packed, Seconds, Timing, WeightRead
 from ..accounts.minibatches import Lease, Opening
-from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response
+from ..accounts.requests import AnyRequest, AnyResponse, Grant, HostRequest, LeaseRequest, Response, SharedLRs
 from ..accounts.seats import MAX_WORKERS, NAME, LocalFiles, Program
-from ..accounts.shared_rates import SharedRates
 from ..fields import Count, Endpoint, Members, Short
 
 
@@ -278,7 +277,7 @@ class Progress(Frame, tag=10):
     scheduled: bool = False
     """Whether a scheduler has derived ``lrs`` from the method's own, so that they follow the workers as that does."""
     settings: Annotated[list[list[float]], LATEST] = []
-    """The `core.groups.Settings` of each group of the script's optimizer, if the server steps by them."""
+    """The `core.descent.Settings` of each group of the script's optimizer, if the server steps by them."""
     absent: Annotated[list[tuple[Count, Count]], LATEST] = []
     """With ``settings``: the parameters that have no gradient, as `core.server_optimizer.Spans`."""
     vitals: Annotated[dict[Count, tuple[float, float]], BY_GRADIENT] = {}
@@ -319,7 +318,7 @@ class Progress(Frame, tag=10):
     """Whether the `Push` that follows is one of the `core.loops.last_messages`."""
     is_back: bool = False
     """Whether it is the empty one of a worker that has stood by."""
-    shared_rates: SharedRates | None = None
+    shared_lrs: SharedLRs | None = None
     """The newest learning rates that a script has set, as far as the worker knows."""
     marks: list[tuple[Count, Annotated[list[float], Meta(max_length=1024)]]] = []
     """Of a peer whose model is that of all peers: some rounds, each with a sample of the parameters at its beginning.
@@ -720,7 +719,7 @@ class StepsEnded(Frame, tag=51):
 
     round: Count
     usual: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
-    """Seconds of its usual step: see `core.rounds.StepTimes`."""
+    """Seconds of its usual step: see `core.periodic.StepTimes`."""
     missed: bool = False
     """To the coordinator of further ranks: whether the worker's first rank was left out of the round."""
 
@@ -938,7 +937,7 @@ class JobDropped(Frame, tag=67):
 
 
 class Publish(Frame, tag=68):
-    """Main worker to host, while it leads: a weight delta follows, as one `MovePiece` for each bucket in their order.
+    """Main worker to host, while it leads: a weight delta follows, as one `WeightDeltaPiece` for each bucket in their order.
 
     Answer, after the last one: `HostAnswer` with the next minibatches.
     """
@@ -952,7 +951,7 @@ class Publish(Frame, tag=68):
     leases: LeaseRequest = msgspec.field(default_factory=LeaseRequest)
 
 
-class MovePiece(Frame, tag=69):
+class WeightDeltaPiece(Frame, tag=69):
     """Main worker to host, and host to a helper at any time: one bucket of a weight delta. Payload: the piece."""
 
     version: Count
@@ -968,7 +967,7 @@ class MovePiece(Frame, tag=69):
 
 
 class PieceTaken(Frame, tag=70):
-    """Helper to host, at any time: a `MovePiece` has arrived, so that the host may send another one."""
+    """Helper to host, at any time: a `WeightDeltaPiece` has arrived, so that the host may send another one."""
 
 
 class GradientPiece(Frame, tag=71):
@@ -980,7 +979,7 @@ class GradientPiece(Frame, tag=71):
     bucket: Count
     bits: Bits
     sent: Instant
-    """As in `MovePiece`."""
+    """As in `WeightDeltaPiece`."""
     worker: Count = 0
     """The helper. The host sets it."""
 

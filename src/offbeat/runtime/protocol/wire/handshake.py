@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from ...._base import formats
 from ...._base.formats import Corrupt
-from ...._base.token import key
+from ...._base.security import key
 
 GREETING = f"{formats.PROTOCOL:<23}\n".encode()
 """The first bytes from each end. Their length is the same in all versions, so that each can recognise the others."""
