@@ -14,6 +14,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from .._base.formats import Corrupt
 from ..core.compression import Malformed
 from ..core.fragments import Fragments
 from ..core.method import Message, ServerMethod
@@ -270,7 +271,7 @@ class RemoteServer(Exchange):
         try:
             return self.method.completed(reply, x)
         except Malformed as error:
-            raise f.Corrupt(f"{host.name} sends {error}") from None
+            raise Corrupt(f"{host.name} sends {error}") from None
 
     def _agree_on_terms(self, host: HostLink, i: int, k: int, known: list[int]) -> tuple[f.Welcome, ServerMethod]:
         """Agree on the terms of the run with server ``i`` of ``k``. ``known``: see `Hello.blocks`."""
@@ -283,7 +284,7 @@ class RemoteServer(Exchange):
             if not isinstance(method, ServerMethod):
                 raise ValueError(f"{host.name} serves {welcome.method[:100]}, which has no server")
             if ModelDescription(welcome.dtypes).defect(hello.layout):
-                raise f.Corrupt(f"{host.name} names dtypes that do not fit the model")
+                raise Corrupt(f"{host.name} names dtypes that do not fit the model")
             applicant.require_memory(method)
             if k > 1 and not method.divisible:
                 raise ValueError(
@@ -377,7 +378,7 @@ class RemoteServer(Exchange):
         try:
             return incoming.result()
         except Malformed as error:
-            raise f.Corrupt(f"{self.servers[0].host.name} sends {error}") from None
+            raise Corrupt(f"{self.servers[0].host.name} sends {error}") from None
         finally:
             incoming.close()
 
@@ -494,7 +495,7 @@ class RemoteServer(Exchange):
         `MessageRejected`."""
         try:
             yield
-        except f.Corrupt as corrupt:
+        except Corrupt as corrupt:
             raise LinkLost(str(corrupt)) from None
         except MessageRejected as refused:
             raise MessageRejected(str(refused), self.servers[0].step) from None

@@ -28,6 +28,7 @@ from ..model.layout import unwrapped_name
 from ..runtime.protocol.accounts.requests import StopRun
 from ..runtime.worker.describe import adapts_pretrained
 from ..shared_steps.script.steps import SharedSteps
+from .bystanders import MetricWatch, refuse_plain_fabric
 from .checkpoints import CheckpointManager
 from .data.learning_rates import RunLRs
 from .data.passes import Passes
@@ -35,7 +36,6 @@ from .data.schedulers import Schedulers
 from .data.settings import RunSettings
 from .departure import Departure, Result
 from .evaluations import EvaluationWatch
-from .guesses.bystanders import MetricWatch, refuse_plain_fabric
 from .guesses.skips import Skips
 from .intervals import Intervals
 from .joining import ScriptSetup, register

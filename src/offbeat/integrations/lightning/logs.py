@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...replica.bystanders import take_care_of
 from ...replica.data.passes import Passes
 from ...replica.data.reduction import may_wait, reduce_steps
-from ...replica.guesses.bystanders import take_care_of
 from ...replica.process import WorkerProcess
 from ...runtime.protocol.accounts.sums import MAX_NUMBERS
 from ...shared_steps.script.micro_batches import MicroBatches, StepPart

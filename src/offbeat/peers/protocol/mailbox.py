@@ -6,16 +6,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ..._base.formats import Corrupt
 from ...core.gossip import GossipMethod, PairGossipMethod, PushGossipMethod, RoundGossipMethod
 from ...core.loops import Node, take_back
 from ...core.method import Message, Method
 from ...core.periodic import OuterMethod, PeriodicMethod
 from ...core.tree import finite
 from ...kernels.vector import Vector, is_large
+from ...runtime.protocol.lockstep import Lockstep
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import Effect, Link, Received, Steps, Store, Transmit
 from ...runtime.protocol.wire.form import MAX_FRAMING, MAX_SLOTS, Form
-from ...runtime.worker.lockstep import Lockstep
 from ...tensors.parcel import Payload
 from .delivery import Delivery, Identity, PendingFrame, RemotePeer
 from .reduce import Reducer
@@ -163,7 +164,7 @@ class Mailbox:
             ready = ready and all(self.delivery.identities.get(other.link) != sender for other in self.early)
         if not ready:
             if sum(other.link is link for other in self.early) >= MAX_EARLY:
-                raise f.Corrupt(f"worker {sender[0]} sends too much before the coordinator has listed it")
+                raise Corrupt(f"worker {sender[0]} sends too much before the coordinator has listed it")
             self.early.append(received)
             return
         assert remote is not None
@@ -223,7 +224,7 @@ class Mailbox:
             form = self.forms.of_first_state(frame)
         message = form.unpack(payload, self.device)
         if not finite(message):
-            raise f.Corrupt(f"worker {sender[0]} sent numbers that are not finite")
+            raise Corrupt(f"worker {sender[0]} sent numbers that are not finite")
         answer = f.Accepted(number)
         match frame:
             case f.FirstState(_, step):

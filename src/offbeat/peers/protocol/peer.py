@@ -23,6 +23,7 @@ from typing import Any, cast
 import msgspec
 from torch import Tensor
 
+from ..._base.formats import Corrupt
 from ...core.loops import Ask, Begin, EndRound, Gradient, Inbox, Loop, Node, Recv, Reduce, Request, Send, StepFits, loop
 from ...core.membership import Named, common_part, founded, named
 from ...core.method import Message, Method
@@ -31,6 +32,7 @@ from ...core.tree import finite, leaves
 from ...kernels.vector import Vector
 from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.accounts.requests import Handback, HostRequest, LeaseRequest, Response, SharedLRs
+from ...runtime.protocol.lockstep import Lockstep
 from ...runtime.protocol.wire import frames as f
 from ...runtime.protocol.wire.events import (
     Close,
@@ -49,7 +51,6 @@ from ...runtime.protocol.wire.events import (
     Transmit,
 )
 from ...runtime.protocol.wire.form import OPTIMIZER, Common, Form, payload_size
-from ...runtime.worker.lockstep import Lockstep
 from ...tensors.parcel import Payload
 from .delivery import Delivery, Identity
 from .mailbox import Forms, Mailbox
@@ -634,7 +635,7 @@ class PeerProtocol:
                 elif self.delivery.identities.get(link) is not None:
                     try:
                         self.mailbox.on_frame(event)
-                    except f.Corrupt as corrupt:  # only this connection ends, and the sender may dial again
+                    except Corrupt as corrupt:  # only this connection ends, and the sender may dial again
                         self._effects += [
                             Log(f"refused: {corrupt}"),
                             Transmit(link, f.Refused(str(corrupt), "lost")),
@@ -658,7 +659,7 @@ class PeerProtocol:
             due = self.mailbox.payload_size(frame, length)
         if not allowed or length != due:
             name = getattr(link, "name", "a peer")
-            raise f.Corrupt(
+            raise Corrupt(
                 f"{name} sends {type(frame).__name__} with {length:,} bytes: "
                 f"this frame is not accepted here, or only with {due:,} bytes"
             )
@@ -683,7 +684,7 @@ class PeerProtocol:
                         self._common = Common.unpack(frame, payload, self.device).tensors, frame.own
                     else:
                         self._found(self.model_form.unpack(payload, self.device, self._own_model), frame.step)
-                except f.Corrupt as corrupt:
+                except Corrupt as corrupt:
                     raise IncarnationLost(f"the coordinator has sent {corrupt}") from None
             case f.Newcomers(newcomers):
                 self.newcomers += newcomers

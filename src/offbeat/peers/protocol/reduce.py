@@ -20,6 +20,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from ..._base.formats import Corrupt
 from ...core.method import Message
 from ...core.tree import leaves, rebuild
 from ...kernels import blocks, pages
@@ -414,7 +415,7 @@ class Reducer:
     def on_mean(self, mean: f.Mean, payload: Payload) -> None:
         """Store the answer to `AskMean`. Raises `Corrupt` if it has another form than the average."""
         if payload.numel() != self.form.bytes:
-            raise f.Corrupt(f"an average of {payload.numel():,} bytes where {self.form.bytes:,} are due")
+            raise Corrupt(f"an average of {payload.numel():,} bytes where {self.form.bytes:,} are due")
         self.holder_answer = mean, self.form.unpack(payload, self.device)
 
     def answer(self, request: f.AskMean) -> tuple[f.Frame, Payload | None]:

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
+from ..._base.formats import Corrupt
 from ...runtime.net.actor import Actor
 from ...runtime.net.network import ProcessNetwork
 from ...runtime.net.reactor import Owner
@@ -145,7 +146,7 @@ class _Leg:
 
     def admit(self, link: Link, frame: f.Frame, length: int) -> None:
         if length or not isinstance(frame, f.Heartbeat | f.Refused | f.Relayed):
-            raise f.Corrupt(f"{link.name} sends {type(frame).__name__} with {length:,} bytes, where Relayed is due")
+            raise Corrupt(f"{link.name} sends {type(frame).__name__} with {length:,} bytes, where Relayed is due")
 
     def handle(self, event: Event) -> None:
         match event:

@@ -30,9 +30,9 @@ from ...trace import Trace
 from ..net.system import SYSTEM, System
 from ..protocol.accounts.minibatches import TASK, Opening, remedy
 from ..protocol.accounts.requests import CheckIn, Grant, HostRequest, LeaseRequest, Response
+from ..protocol.lockstep import Lockstep
 from .host_link import HostLink
 from .lease_book import LeaseBook, Stage, Ticket
-from .lockstep import Lockstep
 from .reports import NO_REMARKS, Farewell, Remarks, ReportedStatus, StepReporter
 
 

@@ -7,9 +7,9 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from ..process import USE_REDUCE, WorkerProcess
-from ..process_group import has_process_group
-from ..script_objects import instances
+from .process import USE_REDUCE, WorkerProcess
+from .process_group import has_process_group
+from .script_objects import instances
 
 FIRST, LAST = 2, 4
 """A metric belongs to the training if it counts on from each of these minibatches of a worker to the next."""
