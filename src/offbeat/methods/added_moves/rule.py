@@ -237,15 +237,15 @@ class Feedback(NamedTuple):
         c = max(0.0, self.agreement - tolerated) / (1 - tolerated)
         total = max(1.0, size * min(1.0, (1 + BOLDNESS * (1 - c)) / (1 + (size - 1) * c)))
         total = min(total, SAFE_LR_FACTOR) if keeps_momentum else total
-        rate = min(total, SAFE_LR_FACTOR) ** (1 - self.strain) * max(STRAINED_LR_FACTOR, 1 / size) ** self.strain
+        lr_factor = min(total, SAFE_LR_FACTOR) ** (1 - self.strain) * max(STRAINED_LR_FACTOR, 1 / size) ** self.strain
         divisor = max(size, whole)
-        momentum, limit = 1 - rate / total * (size / divisor), LATE / (LATE + self.strain * late)
+        momentum, limit = 1 - lr_factor / total * (size / divisor), LATE / (LATE + self.strain * late)
         if momentum > limit:  # the gain and the learning rate meet halfway
-            rate = min(SAFE_LR_FACTOR, rate * math.sqrt((1 - limit) / (1 - momentum)))
-            total, momentum = rate * (size / divisor) / (1 - limit), limit
+            lr_factor = min(SAFE_LR_FACTOR, lr_factor * math.sqrt((1 - limit) / (1 - momentum)))
+            total, momentum = lr_factor * (size / divisor) / (1 - limit), limit
         if momentum < LEAST_MOMENTUM:
-            rate, momentum = rate / (1 - momentum), 0.0
-        return Gain(total, rate, divisor, momentum)
+            lr_factor, momentum = lr_factor / (1 - momentum), 0.0
+        return Gain(total, lr_factor, divisor, momentum)
 
     def warmed(self, gain: Gain, size: float, position: Steps, total: Steps = NO_STEPS) -> Gain:
         """Lower the learning rate and the total of ``gain`` to what the warm-up allows.
@@ -273,8 +273,8 @@ class Feedback(NamedTuple):
         if rounds < FEW_ROUNDS or self.calm <= self.steepness * RAMP:
             return gain
         reach = gain.rate / (1 - gain.momentum)
-        rate = max(1.0, min(reach / 2, STEADY_LR_FACTOR), min(reach, SAFE_LR_FACTOR) * SHORT_ROUND / steps)
-        momentum = (1 - self.strain) * (1 - rate / reach)
+        lr_factor = max(1.0, min(reach / 2, STEADY_LR_FACTOR), min(reach, SAFE_LR_FACTOR) * SHORT_ROUND / steps)
+        momentum = (1 - self.strain) * (1 - lr_factor / reach)
         if momentum < max(gain.momentum, LEAST_MOMENTUM):
             return gain
         return gain._replace(rate=reach * (1 - momentum), momentum=momentum)

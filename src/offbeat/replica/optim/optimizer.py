@@ -217,9 +217,9 @@ class OptimizerBinding:
             if is_set or (tempo.lr_factor != 1 and self.numbers.lr is None):
                 if self.dial is None:
                     raise ValueError(NO_LR_TO_SCALE.format(tempo.lr_factor, type(method).__name__))
-                self.dial.value = rate = self.lr * tempo.lr_factor
+                self.dial.value = lr = self.lr * tempo.lr_factor
                 is_own = not is_set or "initial_lr" in groups[0]  # a scheduler adds this key
-                self.numbers = self.numbers._replace(lr=rate, scheduled=self.given is None and is_own)
+                self.numbers = self.numbers._replace(lr=lr, scheduled=self.given is None and is_own)
 
     def settings_at_tempo(self) -> list[Settings]:
         """Those of each group of the script's optimizer, as a server is to use them."""

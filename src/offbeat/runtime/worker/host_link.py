@@ -36,7 +36,7 @@ MAX_NEWS = 10_000
 """The most frames about helpers that may wait for the main worker."""
 MAX_SUPPLIES = 4
 """The most `AskState` frames that a worker answers at once. A host asks again only if it has given up an answer."""
-MOVE_INTERVAL = 0.5
+ADDRESS_INTERVAL = 0.5
 """Seconds between two looks at an address that may change, while it is dialled."""
 ASIDE = f.AskState, f.Outline
 """The frames that a `HostLink` handles by itself, whatever its worker is waiting for."""
@@ -108,7 +108,7 @@ class HostLink:
         self.incarnation = 0  # from the host's `Welcome`; 0 before it
         self.supplies: list[threading.Thread] = []  # each answers an `AskState`
         network.dial(address, name, self)
-        interval = math.inf if isinstance(server, str) else MOVE_INTERVAL
+        interval = math.inf if isinstance(server, str) else ADDRESS_INTERVAL
         while not network.wait(lambda: self.link is not None or self.lost is not None, network.now() + interval):
             if _has_moved(server, address):  # nothing may ever answer at the old address
                 self.close()

@@ -318,7 +318,7 @@ class Records:
         self.dispatcher.lineage.stands_at = ""
         if self.dispatcher.role_of(session.worker) is not Role.LEADS:
             self.dispatcher.lineage.end()
-        losses, compute, waited, rates = (
+        losses, compute, waited, lrs = (
             _padded(values, count) for values in (report.losses, report.compute, report.waited, report.lrs)
         )
         sent = report.sent + [0] * count
@@ -336,8 +336,8 @@ class Records:
             if k in report.shared:
                 figures = {**figures, **report.shared[k]}
                 self._count_help(session.worker, report.shared[k])
-            if math.isfinite(rates[k]):
-                figures = {**figures, "lr": rates[k]}
+            if math.isfinite(lrs[k]):
+                figures = {**figures, "lr": lrs[k]}
             if k in overdue:
                 figures = {**figures, "overdue": 1.0}
             entry = Gradient(
