@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 import offbeat as ob
 from offbeat import cli
@@ -16,7 +17,9 @@ from offbeat.runtime import meter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.records import checked_load
 from offbeat.simulator.clock import Clock
+from offbeat.simulator.gradients import torch_threads
 from offbeat.simulator.processors import Machine, Machines
+from offbeat.simulator.simulation import Simulation
 from offbeat.trace import Event, Incident, Load, Trace
 from tests.support.cases import matrix_except
 from tests.support.runs import ServerThread, run_workers
@@ -571,3 +574,16 @@ def test_the_replies_of_sparse_messages_saturate_the_wire_of_the_server(monkeypa
     method, record = ob.SparseLoCo(period=1, overlap=0), fit(simulate_trace(ob.ASGD(), CLUSTER, 200))
     record = replace(record, parameters=10**9, network=ob.Network(server=method.packed(10**9)), known=None)
     assert predict(record, "sparse", method, 32).limit == "the server's wire"
+
+
+def test_times_are_simulated_with_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Several threads make each operation take milliseconds while a run keeps the other cores busy."""
+    record = fit(ob.simulate(ob.ASGD(), ob.tasks.TimeOnly(), ob.Cluster(2), gradients=200).trace)
+    threads = set()
+    monkeypatch.setattr(
+        Simulation, "run", lambda self, run=Simulation.run: threads.add(torch.get_num_threads()) or run(self)
+    )
+    with torch_threads(2):
+        predict(record, "asgd", ob.ASGD(), 4)
+        assert torch.get_num_threads() == 2
+    assert threads == {1}

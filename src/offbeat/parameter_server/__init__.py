@@ -12,14 +12,15 @@ DANA, Gap-Aware and the other asynchronous methods run in this mode. `whole_step
 One gradient of DANA takes this way:
 
 1. The script calls ``loss.backward()`` and `Replica.step`. The replica presents the gradients of all parameters as one
-   vector, and passes it to `Worker.step`.
+   vector in `Stepper._give_gradient`, and `Stepper._advance` passes it to `Worker.step`.
 2. The worker sends it into the method's loop, a generator of `core.loops` that was waiting at a `Gradient` request. The
    loop calls the method's ``local`` and ``push``, and yields an `Ask` with the message. For `DanaZero` that is the
-   gradient itself. `DanaSlim` first applies the worker's own momentum.
+   gradient itself. `DanaSlim` first applies the worker's own momentum, but with a script's optimizer it runs as
+   `DanaZero`.
 3. `Worker._answer` passes the message to `RemoteServer.push`, which sends two frames: a `Progress` with the loss and
    the minibatches that were used, and a `Push` with the vector and a request for the next minibatches. The worker then
    waits in `RemoteServer.reply`.
-4. In the host's process, the state machine in `server` checks the `Push`, and lets `core.server.ParameterServer` call
+4. In the host's process, `ServerMode._on_push` checks the `Push`, and `core.server.ParameterServer.visit` calls
    the method's ``serve``. That updates the model and returns the reply: for DANA, its estimate of where the model will
    be when this worker's next gradient arrives. The host records the step, and sends a `Reply` with new leases.
 5. `RemoteServer.reply` unpacks it, and `Worker.commit` records that the run has the step. The loop gets the reply as

@@ -31,7 +31,7 @@ from ..simulator.speedup import Alone, Speedup, recipe_of
 from ..tasks.time_only import TimeOnly
 from ..trace import Event
 from .fit import Fit
-from .model import MAX_GRADIENTS, Prediction, cluster_of, predict, timed
+from .model import MAX_GRADIENTS, Prediction, cluster_of, predict, simulate_times, timed
 
 TIE = 0.1
 """Methods whose speeds differ by a smaller share are ranked by staleness, because predictions are not more precise."""
@@ -275,5 +275,5 @@ def useful_machines(fit: Fit, most: int, preset: Preset = None) -> tuple[int, in
     """How many of ``most`` machines the automatic mode would use, and the assumed run length in minibatches."""
     length = min(max(fit.length, SHORTEST), MAX_GRADIENTS)
     cluster = replace(machines_like(fit, most, preset), faults=())
-    decisions = Simulation(Automatic(), TimeOnly(fit.parameters), cluster, length).run().trace.decisions
+    decisions = simulate_times(cluster, Automatic(), fit, length).trace.decisions
     return max((len(each.plan["turns"]) for each in decisions[len(decisions) // 2 :]), default=1), length

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from ..core.loops import messages
 from ..core.method import Method, ServerMethod
 from ..simulator.cluster import Cluster
+from ..simulator.gradients import torch_threads
 from ..simulator.simulation import Simulation
 from ..tasks.time_only import TimeOnly
 from .fit import BEGINNING, Fit
@@ -95,8 +96,15 @@ def timed(cluster: Cluster, method: Method, fit: Fit) -> Simulation:
     """Simulate the times of a run, without gradients."""
     each = PER_WORKER * max(1, _period(method))
     gradients = max(MIN_GRADIENTS, min(MAX_GRADIENTS, each * cluster.workers))
+    return simulate_times(cluster, method, fit, gradients)
+
+
+def simulate_times(cluster: Cluster, method: Method, fit: Fit, gradients: int) -> Simulation:
+    """Simulate the times of this many ``gradients``, and return the finished simulation."""
     simulation = Simulation(method, TimeOnly(fit.parameters), cluster, gradients)
-    simulation.run()
+    # Its vectors are short. Beside a running job, torch's threads would spend milliseconds waiting for each other.
+    with torch_threads(1):
+        simulation.run()
     return simulation
 
 

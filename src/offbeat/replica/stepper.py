@@ -1,7 +1,8 @@
 """The middle of `Replica.step`: hands the model's gradients to the worker, and loads its next parameters.
 
 There are two ways. If the script's optimizer is the method's update rule, it steps directly in the model, and the
-worker is told so. Otherwise the worker gets the gradient as one vector, and the method or its server applies it.
+worker is told so (`Stepper._step_in_model`). Otherwise, as with DANA, the worker gets the gradient as one vector, and
+the method or its server applies it (`Stepper._give_gradient`). Both ways end in `Stepper._advance`.
 """
 
 import contextlib

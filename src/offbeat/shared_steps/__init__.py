@@ -6,6 +6,9 @@ while the helper computes. After each step, the main worker *publishes* the weig
 the helpers. Gradients and weight deltas travel in pieces while the workers compute. A helper holds nothing that the run
 could lose, so it may leave at any time.
 
+Each weight delta makes a new *version* of the model. It is usually quantized, so each worker keeps a *mirror*: the
+weights that all published deltas add up to. A *dense* one is not quantized, and holds the weights themselves.
+
 A helper may also get an *early* job for the next step, which it computes at an estimate of that step's weights.
 
 These modules make the decisions:
@@ -24,7 +27,8 @@ These modules make the decisions:
     choice.py       predicts the speed-up, and words the notices about it
     backoff.py      how long to wait before trying something again
 
-These define the messages:
+These encode the tensors in messages. The frames and requests themselves, such as `Jobs` and `AskJob`, are in
+`runtime.protocol.wire.frames` and `runtime.protocol.accounts.requests`:
 
     buckets.py      divides a model into buckets, each of which travels as one piece
     codecs.py       the byte format of quantized numbers

@@ -1,7 +1,7 @@
 """The main worker's scheduler for a shared step: who computes which micro-batch, and how long to wait for a helper.
 
-The caller, here called the *engine*, is the main worker's loop or the simulator. It calls `Dealer.begin`, and then
-carries out each action that `Dealer.next` returns, until that is None:
+The caller is `LeaderLoop.step` or the simulator.
+It calls `Dealer.begin`, and then carries out each action that `Dealer.next` returns, until that is None:
 
     Deal, DealAhead, CloseJobs   send jobs to helpers, or tell them that their jobs are complete
     Compute                      compute a micro-batch at the main worker
@@ -14,11 +14,11 @@ Micro-batches stay in the step's queue for as long as possible. Whenever the mai
 more with `Dealer.claim`, the dealer plans the rest of the step and deals only what that worker needs now. A job that is
 overdue, lost or bad goes back to the queue. Whatever arrives for it later is used only to measure times.
 
-If the engine names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins
+If the caller names the following step's micro-batches too, the dealer gives those out as *early* jobs. A helper begins
 such a job when it is done with its present one, at an estimate of the weights unless the true ones have arrived.
 Without a following step, the same code trains in lockstep.
 
-If the engine cuts a step, the dealer gets the parts, and treats each as a micro-batch: see `cuts`.
+If the caller cuts a step, the dealer gets the parts, and treats each as a micro-batch: see `cuts`.
 
 A *duplicate* job has micro-batches that the main worker computes too, so nobody waits for it. It is either an audit, or
 a *trial*, which measures the speed of a helper that gets no other work.
@@ -106,14 +106,14 @@ FOLLOWS = 3
 
 
 class Compute(NamedTuple):
-    """Tells the engine to compute a micro-batch at the main worker, and to accumulate its gradient. The dealer takes
+    """Tells the caller to compute a micro-batch at the main worker, and to accumulate its gradient. The dealer takes
     the next call of `Dealer.next` as the end of that work."""
 
     micro_batch: int
 
 
 class Add(NamedTuple):
-    """Tells the engine that a helper's gradient has arrived completely. The engine must call one of
+    """Tells the caller that a helper's gradient has arrived completely. The caller must call one of
     `Dealer.try_commit_gradient`, `Dealer.take_back` and `Dealer.distrust`, and adds the gradient only if the first
     returns True."""
 
@@ -121,7 +121,7 @@ class Add(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Tells the engine to wait until a helper reports or leaves, but no longer than ``until``. Returning sooner does no
+    """Tells the caller to wait until a helper reports or leaves, but no longer than ``until``. Returning sooner does no
     harm. At that time a job becomes overdue, and the main worker computes its micro-batches itself."""
 
     until: float
@@ -241,7 +241,7 @@ class Dealer:
             finding: The helper's result, if the job was an audit.
 
         Returns:
-            True if the gradient is still needed, so that the engine must keep it for an `Add`.
+            True if the gradient is still needed, so that the caller must keep it for an `Add`.
         """
         helper = self.helpers.get(worker)
         if helper is None or (job := helper.jobs.pop(step, None)) is None:
@@ -359,7 +359,7 @@ class Dealer:
     # a step
 
     def wants_following(self) -> bool:
-        """Before `begin`, whether the engine should also load the step after that one, and pass it as ``following``."""
+        """Before `begin`, whether the caller should also load the step after that one, and pass it as ``following``."""
         is_wanted = self.lag.is_possible and self.lag.needs_jobs(self.step + 2)
         return is_wanted and bool(self.helpers) and not self._brake.pause.is_paused(self.step)
 

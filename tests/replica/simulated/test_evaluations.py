@@ -17,6 +17,13 @@ pytestmark = pytest.mark.quick
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
 
 
+@pytest.fixture(autouse=True)
+def _no_earlier_watches():
+    """``torch.save`` goes to any one watch, which could be that of a replica that an earlier test has not left."""
+    for watch in list(evaluations._watches):
+        watch.close()
+
+
 def begin(tmp_path, method, norm=nn.Identity):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), norm(8), nn.Tanh(), nn.Linear(8, 1))

@@ -150,3 +150,19 @@ def own_generator():
 )
 def test_a_fit_is_its_twin(row, pcs, tmp_path):
     compare(row, pcs, tmp_path)
+
+
+class TwoOptimizers(Module):
+    def __init__(self, net) -> None:
+        super().__init__(net)
+        self.automatic_optimization = False
+
+    def configure_optimizers(self):
+        first, *others = self.parameters()
+        return [torch.optim.SGD([first], 0.01), torch.optim.SGD(others, 0.01)]
+
+
+def test_several_optimizers_are_refused_with_a_cure_that_works(pcs, tmp_path):
+    """Local SGD without a method would refuse them again."""
+    options = {"kind": TwoOptimizers, "accumulate_grad_batches": 1, "gradient_clip_val": None}
+    compare(Row("two optimizers", fit, options, refused="launch with --method added-moves"), pcs, tmp_path)

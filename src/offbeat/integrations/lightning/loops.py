@@ -19,6 +19,7 @@ from ...replica.data.passes import PassPlan
 from ...replica.data.schedulers import advance
 from ...replica.departure import Result
 from ...replica.replica import Replica, manager_of
+from ...replica.stepper import FOR_RIVALS
 from ...runtime.protocol.accounts.minibatches import EPOCHS, PassKey
 from ...runtime.protocol.accounts.notes import CALLBACKS
 from ...shared_steps.script.evaluation import DividedLoader
@@ -401,6 +402,8 @@ class _Epoch:
         self.reached = self.checked = place.done * self.accumulate
         """The run's minibatches of this epoch: up to the present one, and up to the last check for a validation."""
         self.step: MicroBatches[Any] | None = None  # the present one
+        if len(trainer.optimizers) > 1:  # first, since local SGD alone is no cure for it
+            fit.manager.sharing.rule_out("the module has several optimizers", FOR_RIVALS)
         if type(fetcher).__name__ == "_DataLoaderIterDataFetcher":
             fit.manager.sharing.rule_out("training_step reads its minibatches itself")
         if not trainer.lightning_module.automatic_optimization:

@@ -1,8 +1,10 @@
 """`StepFrameHandler`: handles the frames of shared steps at the host.
 
-A helper's `AskJob` is answered when there is something to do. The main worker *leads* from its `Lead` on: it then owns
-the model, and its weight deltas reach the helpers by the `DeltaRelay`. The host's own copy follows afterwards. Neither
-the main worker nor a helper is in the server of whole steps.
+A helper's `AskJob` is answered when there is something to do. The main worker *leads* once the host has granted its
+`Lead` request. It then owns the model, and the `DeltaRelay` passes its weight deltas on to the helpers.
+
+The host keeps its own copy of the model in the parameter server of whole steps, even if the run takes none. That copy
+takes each complete weight delta. The main worker and the helpers have left that server, and send it no `Push`.
 """
 
 import math

@@ -167,7 +167,8 @@ class HelperLoop:
             data.share.minibatches += part.taken / len(micro_batches)
             data.share.audited += (part.taken if job.is_duplicate else part.audited + part.missing) / len(micro_batches)
 
-        # The main worker takes the step. The script waits for that only if it reads a weight.
+        # Only the main worker's optimizer steps. Here `Replica.step` changes no weight, and resumes this generator.
+        # If the script then reads a weight, `AfterStep` makes it wait for the main worker's weight delta.
         with closing(self.after_step):
             while True:
                 yield None

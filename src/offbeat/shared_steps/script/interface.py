@@ -81,7 +81,7 @@ class Script(Protocol):
         if there is none."""
 
     def settle(self) -> None:
-        """Make the weights as they are the start of a step, so that helpers get the script's edits too."""
+        """Take the model's present weights as the start of the step, so that helpers get the script's edits too."""
 
     def note_edit(self) -> None:
         """Record that the weights have changed between two steps in a way that `settle` has not seen."""
@@ -95,8 +95,11 @@ class Script(Protocol):
     # at a helper
 
     def follow(self, ask: Callable[[], HelperJob | None]) -> HelperJob | None:
-        """The job that ``ask`` returns. The run's model replaces the script's weights: at once, or for a job that is no
-        rehearsal by the helper's engine, until `end_job`."""
+        """Get the next job by calling ``ask``, and replace the script's weights by the run's model.
+
+        For a real job, the helper's engine writes them while the script computes, until `end_job`. For a rehearsal, or
+        if there is no job, they are written at once.
+        """
 
     def end_job(self) -> None:
         """Record that the weights are the run's, and none of them an edit of the script."""

@@ -1,6 +1,9 @@
 """Takes a helper through one job: which passes it makes, which of them count, how long they took, and what it reports.
 
-`JobWork` does that. `BackwardWatch` lets the gradient leave during the last backward pass.
+A *pass* here is one forward and backward pass, and not a loop over the data. It *counts* if its gradient goes into the
+job's. The others serve an audit or a measurement, such as the *preludes* that `shared_steps.audits` explains.
+
+`JobWork` follows the job. `BackwardWatch` lets the gradient leave during the last backward pass.
 """
 
 from collections import deque

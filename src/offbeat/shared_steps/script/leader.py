@@ -148,7 +148,8 @@ class LeaderLoop:
             if self._state.needs_last and last != len(own.micro_batches) - 1:
                 script.report_wrong_value(self._state.missed_last())
 
-            # The script clips the gradient, and its optimizer steps.
+            # The script clips the gradient, and its optimizer steps in `Replica.step`. At the end of that call,
+            # `SharedSteps.after_step` resumes this generator, which publishes the weight delta.
             while True:
                 yield None
                 if part.is_cut and self._scale.has_seen_stray:
@@ -327,8 +328,10 @@ class LeaderLoop:
         return None if self._engine is None or self._engine.is_closed else self._engine
 
     def _lead(self, helpers: Sequence[int]) -> None:
-        """Prepare the engine for this step's jobs. That publishes a weight delta, unless the last one already leads to
-        the present weights with any edits of the script."""
+        """Prepare the engine for this step's jobs. The first time, ask the host to let this worker own the model.
+
+        If the weights have changed since the last weight delta, by a step or by an edit, publish another one now.
+        """
         participant = self._participant
         self._script.settle()
         if participant.leading is None:

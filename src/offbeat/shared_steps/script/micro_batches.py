@@ -91,6 +91,9 @@ class PartHistory:
 class StepPart:
     """One worker's share of a step. It lets the script advance the loop of its role from one micro-batch to the next.
 
+    Variables of this class are called ``part``. In prose, a *part* is something else: some examples of a cut
+    micro-batch, which a `Cut` describes.
+
     The script calls `next` until that returns None. Each call says that the previous micro-batch has had its backward
     pass. Only the script's thread uses this object.
 

@@ -48,7 +48,8 @@ NO_LONGER = (
 class SharedSteps:
     """Lets a worker's script lead shared steps, help with them, or take whole steps, as the host decides.
 
-    The host fixes the run's mode when the main worker first offers its steps. Only the script's thread calls this
+    The host chooses between shared and whole steps when the main worker first offers its steps, in `begin_pass`.
+    `Shard._by_role` makes calls 1 to 3 below, and `ReplicaManager` those of 4. Only the script's thread calls this
     object:
 
     1. Before each training pass over the data, it calls `begin_pass`.

@@ -128,8 +128,12 @@ class LeaderEngine(MirrorEngine):
     def publish(
         self, bits: Bits, audience: Sequence[int] = (), weights: Tensors | None = None, is_last: bool = False
     ) -> None:
-        """Send the weight delta since the last one, and wait for no answer. The script's ``weights`` spare a look at
-        the worker's vector. No step follows one that ``is_last``. Nothing is sent if the worker has to join again."""
+        """Send the change of the weights since the last weight delta, encoded with these ``bits``.
+
+        It first waits for the host's answer to the previous one, but not for the answer to this one. The host passes it
+        on to the helpers in the ``audience``. The ``weights`` are the script's tensors, and by default the worker's
+        vector is used. ``is_last`` says that no step follows. Nothing is sent if the worker has to join again.
+        """
 
         def send() -> None:
             if not self.is_closed:
