@@ -24,7 +24,7 @@ def wrapped():
 ENDS = {
     "a refusal": (lambda: ob.ASGD(lr=-1.0), Status.REFUSED),
     "a refusal inside of another error": (wrapped, Status.REFUSED),
-    "an accident in offbeat": (lambda: Samples(1, str).load([()]), Status.WRONG_PROGRAM),
+    "an accident in offbeat": (lambda: Samples(1, str).load_state_dict([()]), Status.WRONG_PROGRAM),
     "the script's own ValueError": (lambda: fail(ValueError("no")), Status.WRONG_PROGRAM),
     "no host": (lambda: fail(LinkLost("no")), Status.CUT_OFF),
     "a full disk": (lambda: fail(OSError("no")), Status.UNKNOWN),

@@ -319,7 +319,7 @@ class Host(Actor[HostState]):
             if evaluator is not None:
                 finalizer.evaluate_last(evaluator, watch)
         complete = self.recorder.close() and complete
-        finalizer.has_passed &= complete
+        finalizer.has_passed = finalizer.has_passed and complete
         self.checkpoints.close()
         if reception is not None and stop.is_final:
             if complete and state.running:

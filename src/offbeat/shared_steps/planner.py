@@ -1,7 +1,7 @@
 """Makes the jobs of a shared step for the `Dealer`.
 
 `StepOutlook` forecasts when each worker will be free, and plans the rest of a step from that. `JobPlanner` turns such
-plans into jobs, and returns the actions that make the engine send them.
+plans into jobs, and returns the actions that make the dealer's caller send them.
 """
 
 import math
@@ -23,7 +23,7 @@ steps, because each time takes dozens of plans."""
 
 
 class Deal(NamedTuple):
-    """Tells the engine to send out jobs of the present step. It must first publish the weights if they have changed,
+    """Tells the dealer's caller to send out jobs of the present step. It must first publish the weights if they have changed,
     and later pass each helper's answer to `Dealer.report`."""
 
     jobs: dict[int, JobExtent]
@@ -34,7 +34,7 @@ class Deal(NamedTuple):
 
 
 class DealAhead(NamedTuple):
-    """Tells the engine to send out early jobs for the following step. They build on the weights that were published
+    """Tells the dealer's caller to send out early jobs for the following step. They build on the weights that were published
     last, so nothing is published for them. It comes at most once in a step."""
 
     jobs: dict[int, JobExtent]
@@ -42,7 +42,7 @@ class DealAhead(NamedTuple):
 
 
 class CloseJobs(NamedTuple):
-    """Tells the engine to send helpers the final list of micro-batches of their jobs in the present step, without
+    """Tells the dealer's caller to send helpers the final list of micro-batches of their jobs in the present step, without
     waiting for their claims."""
 
     jobs: dict[int, JobExtent]
@@ -162,7 +162,7 @@ class JobPlanner:
 
     There is a method for each kind of job: `deal_shares`, `deal_ahead`, `deal_audit` and `deal_trial`. Each returns
     None if no such job is due. Otherwise it enters the jobs into the `OpenStep` and the `Helper` records, and returns
-    the action that makes the engine send them. The dealer decides when to ask, and holds its lock meanwhile.
+    the action that makes the dealer's caller send them. The dealer decides when to ask, and holds its lock meanwhile.
 
     Args:
         helpers: The dealer's helpers. The planner shares them with it, like the next three arguments.

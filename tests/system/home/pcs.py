@@ -12,6 +12,7 @@ from offbeat._base.last_words import LastWords
 from offbeat.launcher import events as e
 from offbeat.launcher.supervisor import RunOutcome, Supervisor
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.protocol.host import FromEarlierModel
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.storage.snapshot import list_snapshots
 from tests.support.runs import TOKEN
@@ -102,9 +103,16 @@ class Host(VirtualHost):
 
     home: Home
 
-    def _replace_machine(self, x):
-        self.home.given_up |= marks_of(self.x()) - marks_of(x)
-        return super()._replace_machine(x)
+    def __init__(self, *args) -> None:
+        super().__init__(*args)
+        replace_state = self.recovery._replace_state
+
+        def replace_and_tell(config, source):
+            if isinstance(source, FromEarlierModel):
+                self.home.given_up |= marks_of(self.x()) - marks_of(source.x)
+            return replace_state(config, source)
+
+        self.recovery._replace_state = replace_and_tell
 
 
 class Launcher:
