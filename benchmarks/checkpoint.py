@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 import torch
 
 from offbeat.storage.checkpoint import Checkpoint, CheckpointDraft
-from offbeat.storage.outlines import encode_changes
+from offbeat.storage.snapshot import encode_changes
 
 from .support.footprint import memory
 from .support.measure import Row, seconds

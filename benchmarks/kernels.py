@@ -23,7 +23,7 @@ from torch import Tensor
 from offbeat.core.compression import Codec, encoded
 from offbeat.kernels import cores
 from offbeat.kernels.vector import Vector, evaluate
-from offbeat.methods.added_moves.codecs import CODECS
+from offbeat.methods.added_moves.messages import CODECS
 from offbeat.simulator.gradients import torch_threads
 
 from .support.measure import Row, seconds

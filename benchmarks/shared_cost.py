@@ -41,7 +41,7 @@ import torch
 
 from offbeat.kernels.compiler import codec_kernels
 from offbeat.kernels.vector import Vector, evaluate
-from offbeat.methods.added_moves.codecs import FOUR_BITS, encode
+from offbeat.methods.added_moves.messages import FOUR_BITS, encode
 from offbeat.simulator.gradients import torch_threads
 
 from .support.fleet import FAILURES, Failed, Fleet, fleet

@@ -17,7 +17,7 @@ from mkdocs.structure.files import File, Files
 
 import offbeat as ob
 from offbeat.cli.catalogue import kind
-from offbeat.cli.parser import described
+from offbeat.cli.flags import described
 
 sys.path.insert(0, str(Path(__file__).parent))
 from timeline import timeline

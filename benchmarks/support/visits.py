@@ -18,7 +18,7 @@ from offbeat.names import read
 from offbeat.parameter_server.exchange import RemoteServer
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.runtime.worker.joining import Applicant, OwnModel
+from offbeat.runtime.worker.dialing import Applicant, OwnModel
 
 TOKEN, TIMEOUT, REPEATS = "bench", 120.0, 5
 

@@ -132,8 +132,8 @@ from .methods import SyncPushGossip as SyncPushGossip
 from .methods import Ternary as Ternary
 from .methods import TrimmedMean as TrimmedMean
 from .methods import WeightedMean as WeightedMean
-from .replica.neighbours import main_process_first as main_process_first
 from .replica.per_worker import per_worker as per_worker
+from .replica.process import main_process_first as main_process_first
 from .replica.replica import Replica as Replica
 from .shared_steps.script.micro_batches import MicroBatches as MicroBatches
 from .simulator import presets as presets

@@ -30,15 +30,15 @@ from .parameter_server.clocked import ClockedWorker
 from .parameter_server.exchange import Exchange, RankExchange, RemoteServer
 from .parameter_server.standalone import StandalonePeer, StandaloneServer
 from .parameter_server.worker import Worker
-from .peers.worker.peer import Peer
+from .peers.worker import Peer
 from .run_folder.copy_writer import CopyWriter
 from .runtime.protocol.hosting.admission import OtherKind, Parse
 from .runtime.rendezvous import Rendezvous
 from .runtime.worker.describe import Introduction
+from .runtime.worker.dialing import Applicant, OwnModel
 from .runtime.worker.driver import PLAIN, Conduct, Driver
 from .runtime.worker.frozen import FrozenState
 from .runtime.worker.gpus import describe_devices
-from .runtime.worker.joining import Applicant, OwnModel
 from .runtime.worker.ranks import RankGroup
 from .runtime.worker.run_copy import RunCopy
 from .whole_steps.worker import Rounds

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import offbeat as ob
-from offbeat.auto.watchdog import BestModel
+from offbeat.auto.divergence import BestModel
 from offbeat.core import compression
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.storage import snapshot

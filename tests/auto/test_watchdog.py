@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import offbeat as ob
-from offbeat.auto.watchdog import PATIENCE, Vitals, Watchdog
+from offbeat.auto.divergence import PATIENCE, Vitals, Watchdog
 
 pytestmark = [pytest.mark.quick, pytest.mark.sweep]
 

@@ -26,7 +26,7 @@ from offbeat.names import read
 from offbeat.runtime.net.network import ProcessNetwork
 from offbeat.runtime.protocol.accounts.minibatches import Opening
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
+from offbeat.runtime.protocol.wire.framing import GREETING, NONCE
 from offbeat.runtime.worker.host_link import HostLink
 from offbeat.storage import snapshot
 from offbeat.storage.checkpoint import Checkpoint

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.compat import patches
+from offbeat import patches
 
 pytestmark = pytest.mark.quick
 ROOT = Path(__file__).parents[2]

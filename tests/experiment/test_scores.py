@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from offbeat.experiment.scores import NoScore, Score
+from offbeat.experiment.script_comparison import NoScore, Score
 from offbeat.experiment.script_run import OUTPUT, ScriptResult
+from offbeat.replica.simulated.driver import ScriptRecord
 from offbeat.replica.simulated.folder import SimulationOrder, SimulationStatus
-from offbeat.replica.simulated.record import ScriptRecord
 from offbeat.trace import Event, Trace
 
 pytestmark = pytest.mark.quick

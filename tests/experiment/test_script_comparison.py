@@ -10,12 +10,12 @@ import pytest
 from offbeat.cli import display, main
 from offbeat.cli.compare import _show_best
 from offbeat.experiment import Cell, Comparison, Key
-from offbeat.experiment.scores import Score
 from offbeat.experiment.script_comparison import (
     EVALUATE_MORE,
     KEEPS_BEST,
     NO_FASTER,
     TOO_FEW,
+    Score,
     ScriptComparison,
     seconds_at,
 )

@@ -26,10 +26,10 @@ from offbeat.entry import enter
 from offbeat.host import ending, persistence
 from offbeat.host.host import Host
 from offbeat.parameter_server.worker import Worker
-from offbeat.peers.host.coordinator import CoordinatorMode
-from offbeat.peers.host.peer_models import PeerModels
-from offbeat.run_folder import trace_writer
-from offbeat.run_folder.trace_writer import TraceWriter, gradients_after, intact_length
+from offbeat.peers.coordinator import CoordinatorMode
+from offbeat.peers.peer_models import PeerModels
+from offbeat.run_folder import archive
+from offbeat.run_folder.archive import TraceWriter, gradients_after, intact_length
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.storage import snapshot
@@ -96,7 +96,7 @@ class DiskFile:
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Disk:
     disk = Disk(tmp_path)
-    for module in (trace_writer, whole_file):
+    for module in (archive, whole_file):
         monkeypatch.setattr(module, "open", disk.open, raising=False)
     monkeypatch.setattr("offbeat.runtime.protocol.hosting.save_schedule.RETRY_PAUSE", 0.05)
     monkeypatch.setattr(ending, "STOP_PATIENCE", 0.2)
@@ -290,7 +290,7 @@ def test_training_continues_while_the_disk_does_not_respond(
 
 
 def test_few_trace_entries_wait_in_memory(tmp_path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trace_writer, "MAX_PENDING", 5)
+    monkeypatch.setattr(archive, "MAX_PENDING", 5)
     messages: list[str] = []
     writer = TraceWriter(tmp_path / "trace.jsonl", 0, make_logger(messages))
     disk.full = True
@@ -540,7 +540,7 @@ def test_workers_join_after_a_connection_could_not_be_accepted(serve: Serve, mon
 
 def test_silent_connections_are_limited(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """The oldest ones are closed, so that a worker can still join."""
-    monkeypatch.setattr("offbeat.runtime.net.strangers.MAX_STRANGERS", 8)
+    monkeypatch.setattr("offbeat.runtime.net.network.MAX_STRANGERS", 8)
     run = serve(config())
     with contextlib.ExitStack() as stack:
         address = "127.0.0.1", run.server.port

@@ -30,8 +30,7 @@ from transformers import core_model_loading as loading
 import offbeat as ob
 from offbeat.names import read
 from offbeat.run_folder import model_file
-from offbeat.run_folder.export import CODES, export, loading_calls, write_tensors
-from offbeat.run_folder.model_file import unite_files, write_model
+from offbeat.run_folder.model_file import CODES, export, loading_calls, unite_files, write_model, write_tensors
 from offbeat.run_folder.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.admission import Admission, Refusal
@@ -332,7 +331,7 @@ def test_a_model_with_its_own_code_has_that_in_its_folder(tmp_path: Path, monkey
 def test_shards_have_an_index_and_replace_earlier_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model, counts = llama(), []
     for limit in 10**6, 3000, 9000, 10**6:
-        monkeypatch.setattr("offbeat.run_folder.export.SHARD", limit)
+        monkeypatch.setattr("offbeat.run_folder.model_file.SHARD", limit)
         write(tmp_path, model)
         assert_loads(tmp_path, model)
         shards = [load_file(path) for path in tmp_path.glob("*.safetensors")]

@@ -10,7 +10,7 @@ from torch import nn
 import offbeat as ob
 from offbeat.kernels import blocks
 from offbeat.model.layout import layout_of
-from offbeat.run_folder.export import write_tensors
+from offbeat.run_folder.model_file import write_tensors
 from offbeat.run_folder.weights import Weights
 from offbeat.trace import Traffic
 from tests.support.loaders import Serve, run_config

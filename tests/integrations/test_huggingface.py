@@ -20,7 +20,7 @@ from torch.utils.data import IterableDataset
 import offbeat as ob
 from offbeat.integrations.trainers import DATA_STATE, Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
+from offbeat.runtime.protocol.accounts import allocation as lead_limit
 from offbeat.runtime.protocol.accounts.pass_table import Pass
 from offbeat.runtime.protocol.config import RunConfig
 from tests.integrations.main_worker import begin_and_go, let_overtake

@@ -14,7 +14,7 @@ import torch
 import offbeat as ob
 from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
+from offbeat.runtime.protocol.accounts import allocation as lead_limit
 from offbeat.runtime.protocol.accounts.notes import EARLIER_CHECKPOINTS, IDENTITY, TRAINER_PROGRESS, TRAINER_START
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.virtual_runs import Clock, VirtualRun

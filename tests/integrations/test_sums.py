@@ -7,8 +7,7 @@ import pytest
 import torch
 
 pytest.importorskip("transformers")
-from offbeat.integrations.huggingface.sharing import OperationCounts
-from offbeat.integrations.huggingface.sums import TrainerSums
+from offbeat.integrations.huggingface.sharing import OperationCounts, TrainerSums
 
 SIZES = [5, 3, 8, 2, 9, 4, 7, 1, 6, 10, 2, 11] * 2
 

@@ -14,7 +14,7 @@ import offbeat as ob
 from offbeat.core.compression import Malformed, decoded, encoded, sketch
 from offbeat.kernels import compiler, fusion
 from offbeat.kernels.vector import Vector, dense, evaluate, measure
-from offbeat.methods.added_moves.codecs import FOUR_BITS, TERNARY, decode, encode
+from offbeat.methods.added_moves.messages import FOUR_BITS, TERNARY, decode, encode
 from offbeat.methods.added_moves.rule import Descent
 from tests.kernels.test_vector import random
 

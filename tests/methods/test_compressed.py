@@ -10,7 +10,7 @@ import offbeat as ob
 from offbeat.core.server import ParameterServer
 from offbeat.methods import ASGD, AsyncLocalSGD, Compressed, DecoupledDiLoCo, Largest, Levels, Rounded
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.hosting.needs import Needs
+from offbeat.runtime.protocol.hosting.admission import Needs
 from offbeat.simulator.replay import replay
 from tests.support.bowl import same
 from tests.support.cases import matrix_except

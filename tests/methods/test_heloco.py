@@ -7,7 +7,7 @@ from torch.testing import assert_close
 import offbeat as ob
 from offbeat.core.server import ParameterServer
 from offbeat.kernels.vector import Vector, dense, evaluate
-from offbeat.runtime.protocol.hosting.needs import Needs
+from offbeat.runtime.protocol.hosting.admission import Needs
 
 TASK, CLUSTER = ob.tasks.Digits(hidden=6, dtype="float64"), ob.Cluster(4, ob.Gamma(cv=0.3))
 

@@ -10,7 +10,7 @@ import pytest
 
 from offbeat.cli import main
 from offbeat.experiment.script_comparison import ScriptComparison
-from offbeat.overlay.simulated.journal import Fact
+from offbeat.overlay.simulated.view import Fact
 from tests.overlay.test_runs import begin, python
 
 __all__ = ["begin"]

@@ -22,8 +22,7 @@ from offbeat.experiment.script_files import RunFiles, open_channels
 from offbeat.overlay.simulated import guard, view
 from offbeat.overlay.simulated.calls import RunCalls
 from offbeat.overlay.simulated.guard import Guard
-from offbeat.overlay.simulated.journal import Fact
-from offbeat.overlay.simulated.view import RunOverlay
+from offbeat.overlay.simulated.view import Fact, RunOverlay
 from tests.overlay.test_workers import WAYS
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]

@@ -5,7 +5,7 @@ import torch
 
 import offbeat as ob
 from offbeat.core.membership import Membership, membership
-from offbeat.peers.host.coordinator import Averages, KnownPeer
+from offbeat.peers.coordinator import Averages, KnownPeer
 from tests.support.peer_world import World
 
 pytestmark = pytest.mark.quick

@@ -10,7 +10,7 @@ import torch
 
 import offbeat as ob
 from offbeat.core.topology import Ring
-from offbeat.peers.host import coordinator
+from offbeat.peers import coordinator
 from offbeat.peers.protocol.mailbox import MAX_INBOX
 from offbeat.peers.protocol.peer import MAX_OPERATIONS, PeerProtocol, PeerState
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest

@@ -16,7 +16,7 @@ from offbeat.errors import LinkLost
 from offbeat.host.host import Host
 from offbeat.names import read
 from offbeat.parameter_server.server import ServerMode
-from offbeat.peers.host.coordinator import CoordinatorMode
+from offbeat.peers.coordinator import CoordinatorMode
 from offbeat.storage import snapshot
 from tests.support.cases import matrix_except, matrix_pairs
 from tests.support.gate import Gate

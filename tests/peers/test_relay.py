@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from offbeat.runtime.net import relay
+from offbeat.runtime.net import network
 from offbeat.runtime.net.stream import HEADER
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Event, Received
@@ -69,7 +69,7 @@ def test_a_receiver_that_does_not_read_stops_its_sender_and_no_other(
                     break
             assert sent < len(data)
             host.network.poll(0.0)
-        assert tracemalloc.get_traced_memory()[1] < 2 * relay.BUFFER
+        assert tracemalloc.get_traced_memory()[1] < 2 * network.BUFFER
     finally:
         tracemalloc.stop()
     for sender, receiver in (b, a), (c, d), (d, c):
@@ -93,7 +93,7 @@ def test_a_connection_that_is_reset_ends_the_other_one(host: Endpoint, splice: C
 def test_a_splice_ends_when_it_is_replaced_or_a_worker_has_left(
     host: Endpoint, splice: Callable[..., Ends], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay, "CLOSE_TIMEOUT", 0.0)
+    monkeypatch.setattr(network, "CLOSE_TIMEOUT", 0.0)
     replaced, left, _ = splice(), splice(), splice((0, 2))
     host.network.unsplice(1)
     assert [read_to_the_end(host, sock) for sock in (*replaced, *left)] == [b""] * 4

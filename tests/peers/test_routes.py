@@ -15,8 +15,8 @@ import torch
 import offbeat as ob
 from offbeat.cli.run import train
 from offbeat.errors import LinkLost
-from offbeat.peers.worker import routes
-from offbeat.runtime.net import relay
+from offbeat.peers.worker import Router
+from offbeat.runtime.net import network
 from offbeat.runtime.net.network import ProcessNetwork
 from offbeat.runtime.protocol.wire import frames as f
 from tests.support.cases import matrix_except
@@ -97,14 +97,14 @@ def test_peers_that_cannot_reach_each_other_say_so_and_go_through_the_host(
     firewall: str, start_run: Callable[..., Run], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both name a port that does not listen, or one whose queue is full, so that the kernel drops what arrives."""
-    monkeypatch.setattr(routes, "CONNECT_TIMEOUT", 0.2)
+    monkeypatch.setattr("offbeat.peers.worker.CONNECT_TIMEOUT", 0.2)
     with socket.socket() as wall, socket.socket() as filler:
         wall.bind(("127.0.0.1", 0))
         if firewall == "drops":
             wall.listen(0)
             filler.connect(wall.getsockname())
         address = f"127.0.0.1:{wall.getsockname()[1]}"
-        monkeypatch.setattr("offbeat.peers.host.coordinator._checked_address", lambda text: address)
+        monkeypatch.setattr("offbeat.peers.coordinator._checked_address", lambda text: address)
         method = ob.methods.LocalSGD(period=2)
         run = start_run(method, 2, None)
         for worker in range(2):
@@ -142,7 +142,7 @@ def test_a_relayed_transfer_goes_on_where_it_broke(
     problem, method = ob.tasks.Quadratic(d=200_000, dtype="float64"), ob.methods.LocalSGD(period=2)
     monkeypatch.setattr("tests.support.peer_runs.PROBLEM", problem)
     run = start_run(method, 2, 4, relay=True, tls=True, timeout=100.0)
-    pass_on, passes, breaks = relay._End.pass_on, Counter[Any](), list[Any]()
+    pass_on, passes, breaks = network._End.pass_on, Counter[Any](), list[Any]()
     run.rendezvous = replace(run.rendezvous, timeout=100.0)
 
     def break_once(end: Any) -> None:
@@ -154,13 +154,13 @@ def test_a_relayed_transfer_goes_on_where_it_broke(
             raise ConnectionResetError
         pass_on(end)
 
-    def connect_first(router: Any, effect: Any, connect: Any = routes.Router._connect) -> None:
+    def connect_first(router: Any, effect: Any, connect: Any = Router._connect) -> None:
         """Only one peer dials. A second connection could bring the mean before the broken one is mended."""
         if router.protocol.worker == 0:
             connect(router, effect)
 
-    monkeypatch.setattr(relay._End, "pass_on", break_once)
-    monkeypatch.setattr(routes.Router, "_connect", connect_first)
+    monkeypatch.setattr(network._End, "pass_on", break_once)
+    monkeypatch.setattr(Router, "_connect", connect_first)
     for worker in range(2):
         run.start_worker(worker, lambda driver: train(driver, problem))
     _, trace = run.wait()

@@ -13,7 +13,7 @@ import offbeat as ob
 from offbeat import cli
 from offbeat.predict import Fit, advise, calibrated, cluster_of, fit, predict
 from offbeat.predict.advice import estimated_throughput, recorded_recipe, useful_machines
-from offbeat.runtime import meter
+from offbeat.runtime.net import system
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.records import checked_load
 from offbeat.simulator.clock import Clock
@@ -399,14 +399,14 @@ def test_a_load_can_be_written_and_read(tmp_path: Path) -> None:
 
 
 def test_growth_adds_up_counters_that_appear_and_disappear() -> None:
-    growth = meter.Growth()
+    growth = system.Growth()
     assert growth.add({1: 2.0, 2: 3.0}) == 5.0
     assert growth.add({1: 2.5}) == 5.5
     assert growth.add({1: 2.5, 2: 1.0}) == 6.5
 
 
 def test_invalid_loads_are_ignored() -> None:
-    load = meter.Meter().read(3)
+    load = system.Meter().read(3)
     assert load is not None
     kept = checked_load(load, 1.0, 7)
     assert kept is not None
@@ -419,7 +419,7 @@ def test_invalid_loads_are_ignored() -> None:
 def test_a_real_run_records_its_processor_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: ob.Method
 ) -> None:
-    monkeypatch.setattr(meter, "EVERY", 0.02)
+    monkeypatch.setattr(system, "EVERY", 0.02)
     run = ServerThread(RunConfig(method, gradients=300, workers=2), tmp_path)
     run_workers([run.rendezvous(i) for i in range(2)], ob.tasks.Quadratic(), seconds=(0.005,))
     run.join()

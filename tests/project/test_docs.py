@@ -32,7 +32,6 @@ from offbeat.core.loops import Request
 from offbeat.host import reception
 from offbeat.launcher import guest, supervisor
 from offbeat.peers.protocol.peer import PeerState
-from offbeat.peers.worker import routes
 from offbeat.replica import checkpoints as manager
 from offbeat.replica.data import leased_pass
 from offbeat.runtime import net as io
@@ -41,7 +40,7 @@ from offbeat.runtime.protocol.accounts.requests import AnyRequest
 from offbeat.runtime.protocol.hosting import checkpoint_transport as transport
 from offbeat.runtime.protocol.hosting.sessions import DUE, State
 from offbeat.runtime.protocol.wire.frames import KINDS
-from offbeat.runtime.worker import driver, host_link, joining
+from offbeat.runtime.worker import dialing, driver, host_link
 from offbeat.shared_steps.host import roles
 from tests import ROOT
 
@@ -346,11 +345,10 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         "manager": manager,
         "transport": transport,
         "driver": driver,
-        "joining": joining,
+        "dialing": dialing,
         "leased_pass": leased_pass,
         "host_link": host_link,
         "rendezvous": rendezvous,
-        "routes": routes,
         "shutdown": shutdown,
         "guest": guest,
         "reception": reception,

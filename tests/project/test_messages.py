@@ -17,7 +17,7 @@ pytestmark = pytest.mark.quick
 SOURCE = Path(offbeat.__file__).parent
 METHOD = re.compile(r"(?<![-\w])shard(?![-\w])")
 ONLY_FOR_OWN_LOOPS = {
-    "replica/guesses/own_progress.py": {"UNNAMED_EPOCH": "libraries name their epochs"},
+    "replica/data/guesses.py": {"UNNAMED_EPOCH": "libraries name their epochs"},
     "replica/data/leased_pass.py": {"_lease": "libraries have one pass at a time"},
     "replica/data/data_state.py": {"of": "libraries have a plan", "begin": "libraries have a plan"},
     "replica/data/passes.py": {

@@ -10,15 +10,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import offbeat as ob
-from offbeat.replica import neighbours
+from offbeat.replica import process
 from offbeat.runtime.rendezvous import Rendezvous
 
 
 @pytest.fixture(autouse=True)
 def _in_a_run(monkeypatch, tmp_path):
     """Each call is that of another process, for its first block."""
-    monkeypatch.setattr(neighbours, "_blocks", itertools.repeat(1))
-    monkeypatch.setattr(neighbours, "_held", [])
+    monkeypatch.setattr(process, "_blocks", itertools.repeat(1))
+    monkeypatch.setattr(process, "_held", [])
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with Rendezvous(("127.0.0.1:1",), secrets.token_hex()).current():
         yield

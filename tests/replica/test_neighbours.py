@@ -7,7 +7,6 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from offbeat.errors import RunRefused
-from offbeat.replica import neighbours
 from offbeat.replica.process import process_of
 from offbeat.runtime.rendezvous import Rendezvous
 
@@ -51,7 +50,7 @@ def test_the_first_worker_prepares_and_saves_before_the_others_go_on(process, me
 
 
 def test_nobody_waits_for_ever_for_a_worker_that_has_not_started(process, monkeypatch, caplog):
-    monkeypatch.setattr(neighbours, "ABSENCE", 0.0)
+    monkeypatch.setattr("offbeat.replica.process.ABSENCE", 0.0)
     process(1).wait("barrier")
     assert "has not come to barrier 1 before the training" in caplog.text
 

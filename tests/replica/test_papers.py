@@ -11,7 +11,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat.names import method_of
-from offbeat.replica.optim.lockstep import _pieces
+from offbeat.replica.optim.optimizer import _pieces
 from offbeat.runtime.protocol.config import RunConfig
 from tests import ROOT
 from tests.system.disaster.schedule import small_blocks

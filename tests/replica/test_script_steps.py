@@ -10,8 +10,8 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.model.parameters import Parameters
-from offbeat.replica.edits import StepMonitor
 from offbeat.replica.optim.user_rule import with_user_optimizer
+from offbeat.replica.weights_state import StepMonitor
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.small import LOCAL_STEP_METHODS, config, net, random_inputs, vector, with_blocks_of_three
 from tests.support.virtual_runs import Clock
@@ -105,14 +105,14 @@ def test_a_replica_that_must_take_the_steps_refuses_an_exchange() -> None:
 
 
 def test_a_step_monitor_ends_with_its_replica() -> None:
-    from offbeat.replica import edits
+    from offbeat.replica import weights_state
 
     model = net()
     monitor = StepMonitor(list(model.parameters()))
-    assert edits._monitors is not None
-    assert monitor in edits._monitors
+    assert weights_state._monitors is not None
+    assert monitor in weights_state._monitors
     del monitor
-    assert not [other for other in edits._monitors if other._ids & {id(p) for p in model.parameters()}]
+    assert not [other for other in weights_state._monitors if other._ids & {id(p) for p in model.parameters()}]
 
 
 # ---------------------------------------------------------------- closures

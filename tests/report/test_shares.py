@@ -3,7 +3,7 @@
 import pytest
 
 import offbeat as ob
-from offbeat.experiment.excerpt import read_bounded
+from offbeat.experiment.summaries import read_bounded
 from offbeat.report import load, page
 from offbeat.report.run_pictures import shares_of
 from offbeat.watch.status import RunStatus
@@ -12,7 +12,7 @@ from tests.shared_steps.test_script import Team
 
 @pytest.mark.parametrize("is_long", [False, True], ids=["whole", "excerpt"])
 def test_the_page_has_the_helpers_and_no_figures_of_whole_steps(clock, monkeypatch, is_long):
-    monkeypatch.setattr("offbeat.experiment.excerpt.is_long", lambda folder: is_long)
+    monkeypatch.setattr("offbeat.experiment.summaries.is_long", lambda folder: is_long)
     team = Team(clock)
     clock.map(team.train, range(2))
     shown = RunStatus(team.run.server.status()).shares

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from offbeat.experiment import Cell, Grid, Key, run_grids
 from offbeat.reproduce import Results
-from offbeat.reproduce.results import trace_of
+from offbeat.reproduce.study import trace_of
 from offbeat.trace import Evaluation
 
 

@@ -12,7 +12,7 @@ from offbeat.cli import main
 from offbeat.core.lr import lr_of
 from offbeat.reproduce import STUDIES, cifar
 from offbeat.reproduce.arms import Arm
-from offbeat.reproduce.results import name_of
+from offbeat.reproduce.study import name_of
 from offbeat.reproduce.tasks import HeldOut, ShiftedDigits
 from offbeat.tasks.cifar import MODELS, SHADES10
 from tests.reproduce.runs import reproduce
@@ -135,7 +135,7 @@ def test_a_record_names_the_machines_of_its_runs_and_not_the_one_that_reads_them
 
     monkeypatch.setitem(STUDIES, "tiny", Tiny())
     for name in "first", "second":
-        monkeypatch.setattr("offbeat.reproduce.results.hardware", lambda name=name: {"processor": name})
+        monkeypatch.setattr("offbeat.reproduce.study.hardware", lambda name=name: {"processor": name})
         assert processor_in_record() == "first"
     shutil.rmtree(next((tmp_path / "results").iterdir()))
     assert processor_in_record() == "first and second"

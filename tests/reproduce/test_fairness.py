@@ -10,7 +10,7 @@ import offbeat as ob
 from offbeat.core.lr import lr_of, with_lr
 from offbeat.reproduce import STUDIES, cifar, dana, gap_aware, gem, jin
 from offbeat.reproduce.arms import ONE, Arm
-from offbeat.reproduce.paper_study import seconds_to
+from offbeat.reproduce.study_kinds import seconds_to
 from offbeat.reproduce.tasks import Controlled, counted
 from offbeat.reproduce.verdicts import FAILS, HOLDS, UNDECIDED, Claim, Criterion
 from tests.reproduce.runs import made_up, reproduce

@@ -14,7 +14,7 @@ from offbeat._base.json import dumps
 from offbeat.cli import main
 from offbeat.experiment import Grid, Key, run_grids
 from offbeat.reproduce import STUDIES, Results
-from offbeat.reproduce.results import means
+from offbeat.reproduce.study import means
 from tests.reproduce.runs import reproduce
 
 GRID = Grid(("asgd", "asgd(lr=1e40)"), ob.tasks.Digits(hidden=4), (2,), (0,), 24, evaluations=3)

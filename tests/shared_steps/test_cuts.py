@@ -7,10 +7,20 @@ from hypothesis import strategies as st
 
 from offbeat.runtime.protocol.accounts.jobs import Cut, PassResult
 from offbeat.shared_steps.choice import Prospect
-from offbeat.shared_steps.cuts import EXAMPLES, GRADIENT, SUM, BatchShape, Weighing, distances_of, plan_cuts, weights_of
 from offbeat.shared_steps.lag import CLEAR_GAIN, gain_ahead
 from offbeat.shared_steps.plan import WorkerSpeed
-from offbeat.shared_steps.script.slicing import Examples, GradientScale
+from offbeat.shared_steps.script.cuts import (
+    EXAMPLES,
+    GRADIENT,
+    SUM,
+    BatchShape,
+    Examples,
+    GradientScale,
+    Weighing,
+    distances_of,
+    plan_cuts,
+    weights_of,
+)
 
 LIMIT = 1e-4
 HALVES = [Cut(0, [0], 0.25), Cut(0, [1, 2, 3], 0.75)]

@@ -12,7 +12,7 @@ from offbeat.shared_steps.bookkeeping import FIRST_READING, RECENT_READ, Helper
 from offbeat.shared_steps.script import arrivals, inputs
 from offbeat.shared_steps.script.arrivals import RETRY, AfterStep, AwaitedWeight
 from offbeat.shared_steps.script.job import BackwardWatch
-from offbeat.shared_steps.worker import placement
+from offbeat.shared_steps.worker import engine
 from tests.shared_steps.test_ahead import STEPS, Fleet
 from tests.shared_steps.test_dealer import with_helpers
 from tests.system.twins.pcs import pcs  # noqa: F401
@@ -212,10 +212,10 @@ def test_a_weight_that_was_read_unseen_may_arrive_late_again():
 @pytest.mark.quick
 def test_the_copies_return_to_a_device_once_other_programs_have_freed_enough(monkeypatch):
     device, layout = torch.device("meta"), buckets.BucketLayout([(1000,)], [torch.float32])
-    chooser, places = placement.Placement(layout, [device]), []
+    chooser, places = engine.Placement(layout, [device]), []
     chooser.has_stepped = True
     for capacity in 100_000, 100_000, 105_000, 130_000:
-        monkeypatch.setattr(placement, "memory_use", lambda _, room=capacity: placement.MemoryUse(50_000, room))
+        monkeypatch.setattr(engine, "memory_use", lambda _, room=capacity: engine.MemoryUse(50_000, room))
         places.append(chooser.choose()[0].type)
         if len(places) == 1:
             chooser.leave("its GPU has run out of memory")

@@ -17,9 +17,9 @@ from offbeat.runtime.protocol.config import RunConfig
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder
 from offbeat.shared_steps.pieces import PackerPair
-from offbeat.shared_steps.worker import placement
+from offbeat.shared_steps.worker import engine
+from offbeat.shared_steps.worker.engine import MemoryUse, Placement
 from offbeat.shared_steps.worker.leading import LeaderEngine
-from offbeat.shared_steps.worker.placement import MemoryUse, Placement
 from tests.shared_steps.test_on_device import CPU, DEVICE, LAYERS, WIDTH, no_races, own_stream, twins  # noqa: F401
 from tests.support.restarts import Restarts
 
@@ -103,7 +103,7 @@ def test_the_copies_are_on_the_device_while_the_scripts_peak_leaves_room(monkeyp
     buckets = BucketLayout([(1000,)], [torch.float32])
     chooser, present, found, unit = Placement(buckets, [DEVICE] * len(buckets)), [], "", 8000 / copies
     for peak in peaks:
-        monkeypatch.setattr(placement, "memory_use", lambda device, peak=peak: MemoryUse(peak * unit, 24 * unit))
+        monkeypatch.setattr(engine, "memory_use", lambda device, peak=peak: MemoryUse(peak * unit, 24 * unit))
         present, chooser.has_stepped = chooser.choose(present), True
         found += "M" if set(present) == {CPU} else "D"
     assert found == places
@@ -111,7 +111,7 @@ def test_the_copies_are_on_the_device_while_the_scripts_peak_leaves_room(monkeyp
 
 
 def test_a_real_card_tells_its_peak_and_its_capacity():
-    held, use = torch.empty(1 << 20, device=DEVICE), placement.memory_use(DEVICE)
+    held, use = torch.empty(1 << 20, device=DEVICE), engine.memory_use(DEVICE)
     assert held.nbytes <= use.peak <= use.capacity if DEVICE.type == "cuda" else use is None
 
 
@@ -119,7 +119,7 @@ def test_a_real_card_tells_its_peak_and_its_capacity():
 @pytest.mark.parametrize(("bits", "ahead", "error"), [(32, "never", 1e-4), (5, "always", 0.15)])
 def test_the_copies_move_to_the_device_and_back_during_a_run(clock, monkeypatch, devices, bits, ahead, error):
     peaks, moves, move = iter([0, 0, COPIES, COPIES]), [], Mirror._follow_devices
-    monkeypatch.setattr(placement, "memory_use", lambda device: MemoryUse(next(peaks, 9.5 * COPIES), 10 * COPIES))
+    monkeypatch.setattr(engine, "memory_use", lambda device: MemoryUse(next(peaks, 9.5 * COPIES), 10 * COPIES))
     monkeypatch.setattr(Mirror, "_follow_devices", lambda own: (moves.append(own.devices[0]), move(own)))
     run, distance = twins(clock, RunConfig(ob.AddedMoves(bits=bits), has_invitation=True), devices, 12, ahead)
     assert distance < error

@@ -10,7 +10,7 @@ from torch.utils._pytree import tree_leaves
 from offbeat.core.tiles import Bits
 from offbeat.kernels import blocks
 from offbeat.kernels.vector import Vector, dense
-from offbeat.methods.added_moves import codecs as whole
+from offbeat.methods.added_moves import messages as whole
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.buckets import BucketLayout
 from offbeat.shared_steps.messages import BucketPiece, GradientSum, Mirror, Remainder

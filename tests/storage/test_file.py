@@ -10,13 +10,13 @@ import pytest
 import torch
 
 from offbeat._base import formats
-from offbeat.run_folder import trace_writer
+from offbeat.run_folder import archive
 from offbeat.run_folder.checkpoint_store import CheckpointStore
 from offbeat.storage import checkpoint as file
 from offbeat.storage.checkpoint import OF_RUN, Checkpoint, CheckpointDraft, TornWrite, names_in, path_of, prune
 from offbeat.storage.container import Damaged, head_size
 from offbeat.storage.lineage import name_of
-from offbeat.storage.outlines import encode_changes, entries_of
+from offbeat.storage.snapshot import encode_changes, entries_of
 from tests import ROOT
 from tests.base.test_formats import fields
 from tests.support.runs import make_logger
@@ -155,10 +155,10 @@ def test_a_checkpoint_of_another_version_is_not_skipped(tmp_path):
 
 @pytest.mark.parametrize(("step", "lines"), [(0, 1), (3, 7), (9, 19)])
 def test_a_trace_is_cut_before_the_first_step_that_is_repeated(tmp_path, monkeypatch, step, lines):
-    monkeypatch.setattr(trace_writer, "RECENT", 100)
+    monkeypatch.setattr(archive, "RECENT", 100)
     entries = [{"format": formats.TRACE}]
     for k in range(9):
         entries += [{"worker": 0, "step": k}, {"incident": {"worker": 0}}]
     texts = [json.dumps(entry).encode() + b"\n" for entry in entries]
     (path := tmp_path / "trace.jsonl").write_bytes(b"".join(texts) + b'{"worker": 0, "st')
-    assert trace_writer.length_before(path, 0, step) == len(b"".join(texts[:lines]))
+    assert archive.length_before(path, 0, step) == len(b"".join(texts[:lines]))

@@ -18,7 +18,7 @@ from offbeat.runtime.protocol.hosting.save_schedule import COPY_INTERVAL, RETRY_
 from offbeat.runtime.worker import run_copy
 from offbeat.runtime.worker.run_copy import TimedSnapshot
 from offbeat.storage import snapshot
-from offbeat.storage.outlines import decode_changes, encode_changes, entries_of, outline_of
+from offbeat.storage.snapshot import decode_changes, encode_changes, entries_of, outline_of
 from tests.base.test_formats import fields
 from tests.support.census import use_small_blocks
 from tests.support.runs import make_logger, wait_until

@@ -12,7 +12,7 @@ from offbeat.runtime.protocol.accounts.jobs import HelperJob
 from offbeat.runtime.protocol.accounts.minibatches import Lease
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.pieces import PackerPair
-from offbeat.shared_steps.worker.placement import Placement
+from offbeat.shared_steps.worker.engine import Placement
 
 BUCKETS, SIZE = 2, 4
 

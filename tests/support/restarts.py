@@ -15,7 +15,7 @@ import offbeat as ob
 from offbeat.errors import MustRestart
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.shared_steps.script.slicing import Examples
+from offbeat.shared_steps.script.cuts import Examples
 from offbeat.storage.checkpoint import OF_RUN
 from tests.support.setbacks import Setbacks
 from tests.support.virtual_runs import Clock, VirtualRun

@@ -38,8 +38,8 @@ from offbeat.run_folder.weights import Weights
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.describe import task_hello
+from offbeat.runtime.worker.dialing import Applicant, OwnModel
 from offbeat.runtime.worker.driver import PLAIN
-from offbeat.runtime.worker.joining import Applicant, OwnModel
 from offbeat.storage import snapshot
 from tests.support.gate import Gate
 

@@ -401,7 +401,7 @@ class AtOnce(Executor):
 
 
 class NoMeter:
-    """Replaces `offbeat.runtime.meter.Meter`, which measures the real machine, and measures nothing."""
+    """Replaces `offbeat.runtime.net.system.Meter`, which measures the real machine, and measures nothing."""
 
     def read(self, gradients: int) -> None:
         return None

@@ -80,7 +80,7 @@ def test_nothing_grows_with_the_age_of_a_run(kind: str, monkeypatch: pytest.Monk
     monkeypatch.setattr(records, "KEPT_MARKS", 4)
     for module in dispatcher, sums, pass_table, lease_book, records, screen, sessions:
         monkeypatch.setattr(module, "KEPT", 4)
-    monkeypatch.setattr("offbeat.auto.watchdog.WINDOW", 4)
+    monkeypatch.setattr("offbeat.auto.divergence.WINDOW", 4)
     run = AgingRun(1, kinds=[kind])
     run.age()
     young, old = run.measured[YOUNG], run.measured[OLD]

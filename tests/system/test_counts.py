@@ -18,7 +18,7 @@ from offbeat.core import compression
 from offbeat.runtime.net.connection import Connection
 from offbeat.runtime.net.staging import Gate
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.hosting.needs import Needs, worker_copies
+from offbeat.runtime.protocol.hosting.admission import Needs, worker_copies
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.storage import snapshot
 from tests.support import fake_device

@@ -11,8 +11,8 @@ import torch
 import offbeat as ob
 from offbeat import cli
 from offbeat._base import formats
-from offbeat.experiment.excerpt import Excerpt, read_bounded
-from offbeat.run_folder import trace_writer
+from offbeat.experiment.summaries import Excerpt, read_bounded
+from offbeat.run_folder import archive
 from offbeat.simulator.run import Run
 from offbeat.trace import Incident, Notice, line
 from offbeat.watch import follow
@@ -140,10 +140,10 @@ def test_a_launcher_keeps_up_with_a_long_trace(path: Path, monkeypatch: pytest.M
 
 @pytest.mark.parametrize("damaged", [0, 5, 450])
 def test_a_resume_reads_only_the_end_of_the_trace(path: Path, damaged: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trace_writer, "RECENT", 400)
+    monkeypatch.setattr(archive, "RECENT", 400)
     data = b"\0" + path.read_bytes()  # which would end the trace if it were read
     intact = data[: len(data) - damaged]
     path.write_bytes(intact + bytes(damaged))
-    length = trace_writer.intact_length(path, len(data))
+    length = archive.intact_length(path, len(data))
     assert length == intact.rfind(b"\n") + 1
     assert json.loads(data[:length].splitlines()[-1])

@@ -270,7 +270,7 @@ def test_a_folder_without_a_run_is_refused(tmp_path: Path) -> None:
 
 
 def test_watching_does_not_import_torch() -> None:
-    code = "import sys, offbeat.watch.background; sys.exit('torch' in sys.modules)"
+    code = "import sys, offbeat.watch.watcher; sys.exit('torch' in sys.modules)"
     package_only = "import sys, offbeat; sys.exit('torch' in sys.modules)"
     if subprocess.run([sys.executable, "-c", package_only], timeout=300).returncode:
         pytest.skip("the package itself imports torch")

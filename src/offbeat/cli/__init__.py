@@ -1,6 +1,6 @@
 """The ``offbeat`` command line. `main` looks a command up in `COMMANDS`, imports it, parses its flags and runs it.
 
-A command is a dataclass whose fields are its flags: see `command` and `parser`. It is imported only when it is used, so
+A command is a dataclass whose fields are its flags: see `command` and `flags`. It is imported only when it is used, so
 that ``offbeat --help`` needs no torch, and ``offbeat launch`` can start its server before it imports torch itself.
 """
 

@@ -18,7 +18,7 @@ from ..tasks import Where, catalogue, data
 from ..tasks.download import SOURCES, DownloadFailed, download
 from .command import FAILED, Command, Positional, UsageError, usage_errors
 from .display import err, out, shown, table, transfer_progress
-from .parser import described
+from .flags import described
 
 
 @dataclass(frozen=True)

@@ -22,10 +22,10 @@ from .._base.provenance import versions
 from ..core.method import Method
 from ..core.values import require
 from ..experiment import Cell, Comparison, Grid, Key, store
-from ..experiment.cells import ALONE
 from ..experiment.script_cells import AloneFailed, InputChanged, ScriptCells
 from ..experiment.script_comparison import ScriptComparison
 from ..experiment.script_run import OUTPUT, REFUSED, UserProgram
+from ..experiment.store import ALONE
 from ..launcher.folder import choose, claim, holds_run
 from ..names import load, method_of, read
 from ..replica.simulated.folder import SimulationOrder, SimulationStatus

@@ -267,7 +267,7 @@ def show_table(comparison: Any) -> None:
 
 def read_for_page(path: Path) -> Trace:
     """The trace in the file ``path``, or an excerpt of a long one. Shows its progress, and what is damaged."""
-    from ..experiment.excerpt import read_bounded  # imports torch
+    from ..experiment.summaries import read_bounded  # imports torch
 
     due = time.perf_counter() + 5
 

@@ -10,11 +10,9 @@ import torch
 from .._base.files import replace_text
 from .._base.json import dumps
 from .._base.throughput import LISTED, percent, times
-from ..experiment.excerpt import Excerpt
-from ..experiment.summaries import WATCHDOG, show
+from ..experiment.summaries import WATCHDOG, Excerpt, show
 from ..launcher.records import ProcessRecord
-from ..run_folder.export import loading_calls
-from ..run_folder.model_file import MODEL
+from ..run_folder.model_file import MODEL, loading_calls
 from ..simulator.run import Run
 from ..trace import Rollback, Trace, Undo, file_in
 from ..watch.status import RunStatus

@@ -27,9 +27,9 @@ from ..simulator.cluster import Fault, Straggler
 from ..simulator.speed import Speed
 from ..storage import snapshot
 from ..trace import file_in
-from ..watch.background import prepare_watcher
 from ..watch.follow import kept_up
 from ..watch.status import RunStatus
+from ..watch.watcher import prepare_watcher
 from .board import board
 from .command import (
     FAILED,

@@ -21,8 +21,7 @@ from ..core.problem import Problem
 from ..core.values import unknown
 from ..experiment import Cell, CellFailed, Grid, Key
 from ..reproduce import STUDIES, Results, Scale, Study
-from ..reproduce.results import joined
-from ..reproduce.study import expected_seconds, in_words
+from ..reproduce.study import expected_seconds, in_words, joined
 from ..reproduce.verdicts import verdict_table
 from ..tasks import catalogue
 from ..tasks.recipe import OnDevice, Recipe

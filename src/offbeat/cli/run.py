@@ -34,7 +34,7 @@ from ..runtime.protocol.config import RunConfig
 from ..simulator.cluster import Fault
 from ..simulator.speed import Speed
 from ..watch import status
-from ..watch.background import prepare_watcher
+from ..watch.watcher import prepare_watcher
 from .board import board
 from .command import FAILED, Command, UsageError, require_counts, usage_errors, writable
 from .display import drain, err, shown, unblocked_output

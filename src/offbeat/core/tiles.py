@@ -1,6 +1,6 @@
 """The constants of the quantized format in which shared steps send gradients and weight deltas, one tile at a time.
 
-`shared_steps.codecs` defines the format, and `kernels.tiles` has its compiled form. This module does not import torch.
+`shared_steps.pieces` defines the format, and `kernels.tiles` has its compiled form. This module does not import torch.
 """
 
 from enum import IntEnum

@@ -11,7 +11,6 @@ the first step of its optimizer, as a simulated script does in `offbeat.unchange
 | `wrappers` | takes the all-reduce out of `DistributedDataParallel`, unless the method is `AllReduce` |
 | `job` | lets the ranks find their host and each other |
 | `host` | the host's process, which rank 0 starts and ends |
-| `rank` | the `Replica` of a rank |
+| `rank` | the `Replica` of a rank, which provides the global model when the script evaluates or saves |
 | `rounds` | keeps the script's collectives from deadlocking with the method's rounds |
-| `run_model` | provides the global model when the script evaluates or saves |
 """

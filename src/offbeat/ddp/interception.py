@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from .. import patches
 from .._base.log import WORKER, show_by_default
-from ..compat import patches
 from ..core.method import Method
 from ..core.values import signature_of
 from ..unchanged.interception import Call, Interception

@@ -15,10 +15,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from ..compat import patches
+from .. import patches
 from ..core.method import Message, Method, RuleMethod
 from ..core.periodic import PeriodicMethod
-from ..methods.all_reduce import AllReduce
+from ..methods.synchronous import AllReduce
 from ..unchanged.interception import Call
 from .rounds import ScriptProgress
 

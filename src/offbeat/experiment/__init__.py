@@ -5,16 +5,16 @@
     comparison.write("runs/first")
 
 One run of a comparison is a *cell*. For a task, `grid` lists the cells, `processes` runs them, and `comparison`
-averages their results. The modules whose names begin with ``script_`` do the same for a user's training script, whose
-runs are judged by `scores`. Both kinds are saved by `store`.
+averages their results. The modules whose names begin with ``script_`` do the same for a user's training script.
+Both kinds are saved by `store`.
 """
 
 from ..errors import CellFailed
-from .cells import Cell, Key
 from .comparison import Comparison, ComparisonRow
 from .grid import Grid, warmed
 from .processes import compare, run_grids
 from .reruns import rerun
+from .store import Cell, Key
 from .tuning import tune
 
 __all__ = [

@@ -14,7 +14,7 @@ import torch
 from .._base.json import dumps
 from ..names import read
 from . import store
-from .cells import Cell, Key
+from .store import Cell, Key
 from .summaries import learns, show
 
 NEEDED = ("methods", "workers", "seeds", "gradients", "speed", "network", "faults")

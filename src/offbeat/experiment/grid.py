@@ -21,7 +21,7 @@ from ..simulator.network import Network
 from ..simulator.simulation import Simulation
 from ..simulator.speed import Gamma, Speed
 from ..tasks import Digits
-from .cells import Key, digest
+from .store import Key, digest
 
 LONGEST_LABEL = 60
 """Characters in a label that a grid makes for a method object."""

@@ -19,9 +19,9 @@ from ..simulator.gradients import Count, check_batched, torch_threads
 from ..simulator.run import Run
 from ..simulator.simulation import Simulation, run_all
 from ..trace import Event
-from .cells import Cell, Key
 from .comparison import Comparison
 from .grid import Grid
+from .store import Cell, Key
 
 REPORT_EVERY = 1.0
 """Seconds between two reports on the progress of a cell."""

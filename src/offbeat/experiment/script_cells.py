@@ -14,16 +14,15 @@ from pathlib import Path
 from .._base.children import TICK
 from .._base.log import without_values_of
 from ..core.method import Local, Method
-from ..overlay.simulated.journal import Fact
+from ..overlay.simulated.view import Fact
 from ..replica.simulated.folder import TRACE, SimulationOrder, SimulationStatus
 from ..simulator.cluster import Cluster
 from ..simulator.speed import Fixed
 from ..simulator.speedup import fastest_step
-from .cells import ALONE, Cell, Curve, Key, stems_of
-from .scores import NoScore, Score
-from .script_comparison import UNFINISHED, ScriptComparison
+from .script_comparison import UNFINISHED, NoScore, Score, ScriptComparison
 from .script_files import CELLS, DOWNLOADS, INPUTS, Inputs
 from .script_run import CRASHED, REFUSED, ScriptProcess, ScriptResult, UserProgram
+from .store import ALONE, Cell, Curve, Key, stems_of
 
 
 class AloneFailed(Exception):

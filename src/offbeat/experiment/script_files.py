@@ -28,9 +28,8 @@ from .._base.files import replace_text, state_folder
 from .._base.json import dumps
 from ..overlay.layer import shared_places
 from ..overlay.simulated import guard
-from ..overlay.simulated.journal import ELSEWHERE, FILES, NOTES, VARIABLE, Fact, Journal, RunSetup
-from ..overlay.simulated.publishing import SWITCHES
-from ..overlay.simulated.view import LARGE
+from ..overlay.simulated.guard import SWITCHES
+from ..overlay.simulated.view import ELSEWHERE, FILES, LARGE, NOTES, VARIABLE, Fact, Journal, RunSetup
 
 CELLS, DOWNLOADS = "cells", "downloads"
 """In the folder of a comparison: those of its runs, and what the runs share."""

@@ -13,9 +13,9 @@ from ..core.method import Method
 from ..core.problem import Problem
 from ..core.schedule import Schedule
 from ..core.values import refuse, require
-from .cells import Cell
 from .grid import Grid
 from .processes import compare
+from .store import Cell
 
 MOST_LRS = 7
 """Learning rates after which a search by factors of 2 ends, even if the best one is at its edge."""

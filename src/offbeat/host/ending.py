@@ -10,8 +10,8 @@ from enum import IntEnum, auto
 from ..core.problem import Problem, widened
 from ..kernels import pages
 from ..kernels.vector import dense
+from ..run_folder.archive import WriteReporter
 from ..run_folder.model_file import BEST_MODEL, files_of, model_content, write_model
-from ..run_folder.trace_writer import WriteReporter
 from ..runtime.net.system import System
 from ..runtime.protocol.host import HostState
 from ..runtime.protocol.hosting.admission import Parse

@@ -35,8 +35,7 @@ from ..runtime.protocol.accounts.notes import OUTPUT
 from ..runtime.protocol.accounts.requests import DeclareSharing, Lead
 from ..runtime.protocol.config import RunConfig
 from ..runtime.protocol.host import HostState
-from ..runtime.protocol.hosting.admission import Parse
-from ..runtime.protocol.hosting.needs import MIN_STAGING
+from ..runtime.protocol.hosting.admission import MIN_STAGING, Parse
 from ..runtime.protocol.hosting.sessions import State
 from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.events import Effect, Event, Link, Received, Record, Save, Transmit

@@ -18,7 +18,7 @@ from ..core.tiles import Bits
 from ..kernels.vector import is_large
 from ..parameter_server.hosted_model import Visit, WorkerSession
 from ..parameter_server.server import ServerMode
-from ..peers.host.coordinator import CoordinatorMode
+from ..peers.coordinator import CoordinatorMode
 from ..runtime.protocol.accounts.jobs import Role
 from ..runtime.protocol.accounts.requests import AskCheckpoint, CheckpointTerms
 from ..runtime.protocol.hosting.mode import OUTLINE_INTERVAL, HostedRun, HostMode
@@ -27,7 +27,7 @@ from ..runtime.protocol.wire.events import Link, Save
 from ..runtime.protocol.wire.form import Form
 from ..shared_steps.host.handler import CompleteDelta, MethodServer, StepFrameHandler
 from ..storage.lineage import name_of
-from ..storage.outlines import encode_changes, entries_of
+from ..storage.snapshot import encode_changes, entries_of
 from ..tensors.parcel import Payload
 from ..whole_steps.host import SHORT_ROUND, RoundModel, WholeSteps
 

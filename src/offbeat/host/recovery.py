@@ -15,10 +15,9 @@ from torch import Tensor
 
 from .._base.machine import memory
 from ..auto.choice import Automatic
-from ..run_folder.archive import Archive
+from ..run_folder.archive import Archive, length_before
 from ..run_folder.checkpoint_store import CheckpointStore, described, gone_back, is_copy, lineage_of, setback_to
 from ..run_folder.model_file import model_content
-from ..run_folder.trace_writer import length_before
 from ..run_folder.weights import Weights
 from ..runtime.net.actor import Actor
 from ..runtime.net.system import System

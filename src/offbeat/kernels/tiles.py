@@ -1,6 +1,6 @@
 """numba kernels on float32 that quantize and decode the gradients and weight deltas of shared steps.
 
-`shared_steps.codecs` defines the format, and tests compare the two. Each call works on one tile, which stays in the
+`shared_steps.pieces` defines the format, and tests compare the two. Each call works on one tile, which stays in the
 processor's cache between its passes. Only `compiler.tile_kernels` imports this module.
 """
 

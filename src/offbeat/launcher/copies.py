@@ -17,8 +17,7 @@ from .._base.formats import OtherVersion
 from .._base.log import LAUNCH
 from ..run_folder.archive import SNAPSHOTS, STATE
 from ..run_folder.checkpoint_store import CheckpointStore, described, lineage_of
-from ..run_folder.export import FILES
-from ..run_folder.model_file import MODEL
+from ..run_folder.model_file import FILES, MODEL
 from ..runtime.rendezvous import OTHER_DATA_MARK
 from ..storage import snapshot
 from ..storage.checkpoint import OF_RUN

@@ -3,7 +3,6 @@
 from ._lookup import all_methods as all_methods
 from ._lookup import find as find
 from .added_moves import AddedMoves as AddedMoves
-from .all_reduce import AllReduce as AllReduce
 from .asgd import ASGD as ASGD
 from .asgd import LWP as LWP
 from .asgd import NAGASGD as NAGASGD
@@ -14,7 +13,6 @@ from .async_local_sgd import AsyncLocalSGD as AsyncLocalSGD
 from .async_local_sgd import DelayedNesterov as DelayedNesterov
 from .async_local_sgd import DyLU as DyLU
 from .async_local_sgd import FedBuff as FedBuff
-from .backup_workers import BackupWorkers as BackupWorkers
 from .bmuf import BMUF as BMUF
 from .bmuf import NesterovBMUF as NesterovBMUF
 from .compressed import Compressed as Compressed
@@ -26,14 +24,16 @@ from .corrections import AdaptiveDelayCompensation as AdaptiveDelayCompensation
 from .corrections import DelayCompensation as DelayCompensation
 from .corrections import StalenessAware as StalenessAware
 from .corrections import StalenessPenalty as StalenessPenalty
-from .d_psgd import ADPSGD as ADPSGD
-from .d_psgd import DPSGD as DPSGD
 from .dana import DanaDC as DanaDC
 from .dana import DanaSlim as DanaSlim
 from .dana import DanaZero as DanaZero
-from .decoupled_diloco import DecoupledDiLoCo as DecoupledDiLoCo
-from .decoupled_diloco import Radial as Radial
+from .decentralized import ADPSGD as ADPSGD
+from .decentralized import DPSGD as DPSGD
+from .decentralized import OSGP as OSGP
+from .decentralized import SGP as SGP
+from .diloco import DecoupledDiLoCo as DecoupledDiLoCo
 from .diloco import DiLoCo as DiLoCo
+from .diloco import Radial as Radial
 from .easgd import EAMSGD as EAMSGD
 from .easgd import EASGD as EASGD
 from .easgd import ElasticAveraging as ElasticAveraging
@@ -57,8 +57,6 @@ from .local_sgd import LocalSGD as LocalSGD
 from .local_sgd import PostLocalSGD as PostLocalSGD
 from .robust_means import ClippedMean as ClippedMean
 from .robust_means import TrimmedMean as TrimmedMean
-from .sgp import OSGP as OSGP
-from .sgp import SGP as SGP
 from .slowmo import SlowMo as SlowMo
 from .slowmo import SlowMoNoAverage as SlowMoNoAverage
 from .sparse_loco import SenderMean as SenderMean
@@ -69,6 +67,8 @@ from .streaming_diloco import EmbeddingsApart as EmbeddingsApart
 from .streaming_diloco import StreamingDiLoCo as StreamingDiLoCo
 from .streaming_diloco import Strided as Strided
 from .streaming_diloco import WeightedMean as WeightedMean
+from .synchronous import AllReduce as AllReduce
+from .synchronous import BackupWorkers as BackupWorkers
 from .wrappers import SSP as SSP
 from .wrappers import Overlap as Overlap
 from .wrappers import Ringmaster as Ringmaster

@@ -1,7 +1,7 @@
 """Redirects the file functions of a process, such as ``open`` and ``torch.save``, through an `Overlay`.
 
 An audit hook could only refuse a call, and does not see native code. So the functions themselves are replaced, as the
-table in `compat.patches` lists them. Each replacement calls its original with the path that the overlay chooses.
+table in `patches` lists them. Each replacement calls its original with the path that the overlay chooses.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from typing import Any, Self
 
 from wrapt import register_post_import_hook
 
-from ..compat import patches
+from .. import patches
 from .layer import MOST_NOTED, Overlay, located
 
 Call = Callable[..., Any]

@@ -28,13 +28,13 @@ from ..runtime.net.incoming import Incoming
 from ..runtime.protocol.accounts.requests import Grant, HostRequest, LeaseRequest, Response
 from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.form import Form
+from ..runtime.worker.dialing import Applicant
 from ..runtime.worker.driver import Terms
 from ..runtime.worker.host_link import HostLink, checked_answer, exclusive
-from ..runtime.worker.joining import Applicant
 from ..runtime.worker.ranks import RankGroup
 from ..tensors.description import ModelDescription
+from ..tensors.model_state import Values
 from ..tensors.parcel import Parcel, Payload, block_digests
-from ..tensors.values import Values
 from .hosted_model import VisitForms, forms
 from .server import vector_lengths
 

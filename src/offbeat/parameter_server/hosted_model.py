@@ -30,7 +30,7 @@ from ..runtime.protocol.hosting.sessions import Session
 from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.events import Store
 from ..runtime.protocol.wire.form import Form
-from ..storage.outlines import numbers_of, with_numbers
+from ..storage.snapshot import numbers_of, with_numbers
 from ..tensors.parcel import block_digests
 
 WHOLE: slice = slice(0, sys.maxsize)

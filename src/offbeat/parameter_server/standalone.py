@@ -23,7 +23,7 @@ from ..runtime.protocol.wire.frames import Progress
 from ..runtime.worker.driver import PLAIN, Conduct, Driver, Terms
 from ..runtime.worker.lease_book import Stage
 from ..runtime.worker.reports import NO_REMARKS, Farewell, Remarks
-from ..tensors.values import Values
+from ..tensors.model_state import Values
 from .exchange import Exchange
 from .server import set_numbers
 

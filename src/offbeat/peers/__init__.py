@@ -4,9 +4,10 @@ Each worker is a *peer*, which holds a model and exchanges it with other peers d
 leases minibatches, decides who takes part in each round, and writes the files, but computes no update. It admits peers
 to a *span* of rounds at a time. A newcomer gets its first state from another peer, its *donor*.
 
-    worker/     `Peer`, the driver in a worker's process, and its routes to other peers
-    protocol/   `PeerProtocol`, which runs the method's loop and decides what to send, without I/O
-    host/       the coordinator's state machine, without I/O
+    worker.py       `Peer`, the driver in a worker's process, and its routes to other peers
+    protocol/       `PeerProtocol`, which runs the method's loop and decides what to send, without I/O
+    coordinator.py  the host's state machine, which decides who takes part, without I/O
+    peer_models.py  what the coordinator keeps of the model
 
 `Peer.step` gives a gradient to `PeerProtocol.step`, and waits until that needs the next one. The protocol passes it to
 the method's loop, and a `RequestHandler` answers what the loop asks for next: through the `Mailbox` for gossip, and

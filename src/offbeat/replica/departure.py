@@ -22,10 +22,9 @@ from ..runtime.protocol.accounts.notes import Note
 from ..runtime.protocol.accounts.requests import HostRequest, Response
 from ..runtime.protocol.wire.frames import StateTensor
 from ..runtime.rendezvous import Rendezvous
-from ..runtime.worker.ending import Ending
-from ..runtime.worker.joining import OwnModel
+from ..runtime.worker.dialing import Ending, OwnModel
 from ..shared_steps.script.steps import SharedSteps
-from ..tensors.values import Values, overlaid
+from ..tensors.model_state import Values, overlaid
 from .checkpoints import CheckpointManager
 from .data.passes import Passes
 from .evaluations import EvaluationWatch

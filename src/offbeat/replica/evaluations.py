@@ -25,7 +25,7 @@ import torch
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from ..compat import patches
+from .. import patches
 from .data.passes import Passes
 
 _watches: weakref.WeakSet[EvaluationWatch] = weakref.WeakSet()

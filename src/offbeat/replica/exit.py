@@ -37,8 +37,8 @@ from multiprocessing.util import Finalize
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from .. import patches
 from .._base.children import KILLED, Request, follow_parent, terminate_self
-from ..compat import patches
 from ..errors import LinkLost, MustRestart
 from ..runtime.net.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
@@ -46,7 +46,7 @@ from .signals import LONGEST, DeferredSigterm, ScriptPause
 
 if TYPE_CHECKING:
     from ..runtime.worker.driver import Driver
-    from ..tensors.values import Values
+    from ..tensors.model_state import Values
 
 READING = 5.0
 """The most seconds for which a script that drops its replica waits until its last edits are read."""

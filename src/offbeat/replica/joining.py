@@ -36,18 +36,17 @@ from ..runtime.worker.driver import MAX_NONFINITE, Conduct, Driver
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.ranks import RankGroup
 from .buffers import BufferPolicy, Policy
+from .data.guesses import loaded_into
 from .data.schedulers import checked
-from .edits import ParameterGuard, StepMonitor
 from .exit import ExitGuard, failed, interrupted, was_done
-from .guesses.own_progress import loaded_into
 from .local_files import local_files
 from .model_sync import ModelSync
-from .models import ONE_MODEL, Model, cast_quantized_biases, one_module
 from .optim.inspection import CombinedOptimizer, name_of
-from .optim.lockstep import OptimizerLockstep
-from .optim.optimizer import OptimizerBinding, caveat, dropped_setting, in_force, outlook
+from .optim.optimizer import OptimizerBinding, OptimizerLockstep, caveat, dropped_setting, in_force, outlook
 from .per_worker import is_meant
 from .process_group import has_process_group, refuse_ranks
+from .script_objects import ONE_MODEL, Model, cast_quantized_biases, one_module
+from .weights_state import ParameterGuard, StepMonitor
 
 
 def seed_streams(*numbers: int) -> None:
@@ -189,7 +188,7 @@ def prepare_script(
     cast_quantized_biases(module)
     flat: Parameters
     if rendezvous.simulation:
-        from .simulated.parameters import copied_parameters  # a real worker has no use for it
+        from .simulated.driver import copied_parameters  # a real worker has no use for it
 
         flat = copied_parameters(module, keep_gradients)
     else:

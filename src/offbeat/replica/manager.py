@@ -30,22 +30,22 @@ from ..runtime.worker.describe import adapts_pretrained
 from ..shared_steps.script.steps import SharedSteps
 from .bystanders import MetricWatch, refuse_plain_fabric
 from .checkpoints import CheckpointManager
+from .data.guesses import Skips
 from .data.learning_rates import RunLRs
 from .data.passes import Passes
 from .data.schedulers import Schedulers
 from .data.settings import RunSettings
 from .departure import Departure, Result
 from .evaluations import EvaluationWatch
-from .guesses.skips import Skips
 from .intervals import Intervals
 from .joining import ScriptSetup, register
 from .model_sync import ModelSync
-from .models import EACH_IS_MAIN, callable_modules, is_prepared, require_step
+from .optim.mixed_precision import GradientScaling, ScalerReader
 from .optim.optimizer import OptimizerBinding, needs_gradients, stepped_beside
-from .optim.scaling import GradientScaling, ScalerReader
 from .per_worker import is_meant, with_way_out
 from .process import WorkerProcess, process_of
 from .process_group import GroupGuard
+from .script_objects import EACH_IS_MAIN, callable_modules, is_prepared, require_step
 from .script_state import KeptObjects, ScheduleState
 from .stepper import Closure, Loss, Stepper
 from .worker_files import RunDecay, WorkerFiles

@@ -31,12 +31,11 @@ from ..runtime.protocol.accounts.jobs import HelperJob
 from ..runtime.protocol.accounts.requests import AskEpoch
 from ..runtime.worker.driver import Driver
 from ..runtime.worker.ranks import RankGroup
-from ..tensors.values import Values
+from ..tensors.model_state import Values
 from .buffers import BufferPolicy
-from .edits import cannot_follow
 from .exit import ExitGuard
 from .optim.optimizer import OptimizerBinding
-from .weights_state import Contents, LastValues, WeightsState
+from .weights_state import Contents, LastValues, WeightsState, cannot_follow
 
 
 class ModelWriter:

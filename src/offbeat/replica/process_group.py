@@ -13,8 +13,8 @@ from typing import Any, Protocol
 
 import torch.distributed as dist
 
+from .. import patches
 from .._base.porting import FROM_DDP
-from ..compat import patches
 from ..runtime.rendezvous import Rendezvous
 from .data.passes import Passes
 from .data.reduction import may_wait

@@ -28,8 +28,8 @@ from .departure import Result
 from .evaluations import EvaluationWatch
 from .joining import join_run, prepare_script
 from .manager import ReplicaManager
-from .models import Model
 from .optim.optimizer import OptimizerBinding, OptionalOptimizer
+from .script_objects import Model
 from .stepper import Closure, Loss
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from typing import Any, SupportsFloat
 import torch
 from torch import Tensor
 
-from ..auto.watchdog import Objective
+from ..auto.divergence import Objective
 from ..kernels.devices import Reading
 from ..model.parameters import BlockParameters
 from ..model.vitals import VitalsGauge
@@ -24,7 +24,7 @@ from ..runtime.worker.reports import Remarks
 from .adjustment import Adjustment
 from .data.passes import Passes
 from .model_sync import ModelSync
-from .optim.scaling import GradientScaling, unscaling
+from .optim.mixed_precision import GradientScaling, unscaling
 from .optim.user_rule import IN_MODEL, UserRule
 
 Loss = Tensor | float

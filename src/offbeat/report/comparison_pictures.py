@@ -8,9 +8,9 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from ..experiment import Comparison
-from ..experiment.cells import ALONE
 from ..experiment.comparison import ComparisonRow
 from ..experiment.script_comparison import ScriptComparison, curve_of, score_of, seconds_at
+from ..experiment.store import ALONE
 from ..experiment.summaries import learns
 from .drawing import (
     CROSS,

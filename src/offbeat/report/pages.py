@@ -10,12 +10,10 @@ from typing import Any, NamedTuple
 from .._base.json import numbers
 from .._base.throughput import Names, Throughput, method_text, optimizer_text, percent
 from ..experiment import Comparison, store
-from ..experiment.cells import ALONE
-from ..experiment.excerpt import Excerpt
 from ..experiment.script_comparison import ScriptComparison
-from ..experiment.summaries import counts_lag, entries, learns, show
-from ..run_folder.export import loading_calls
-from ..run_folder.model_file import BEST_MODEL, MODEL
+from ..experiment.store import ALONE
+from ..experiment.summaries import Excerpt, counts_lag, entries, learns, show
+from ..run_folder.model_file import BEST_MODEL, MODEL, loading_calls
 from ..trace import Trace, file_in
 from ..watch.status import RunStatus
 from . import comparison_pictures, run_pictures

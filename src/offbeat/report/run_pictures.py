@@ -13,8 +13,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter, PercentFormatter
 
 from .._base.throughput import Names, Throughput, percent
-from ..experiment.excerpt import Excerpt
-from ..experiment.summaries import learns
+from ..experiment.summaries import Excerpt, learns
 from ..trace import Event, Trace
 from ..watch.view import Timeline
 from .drawing import (

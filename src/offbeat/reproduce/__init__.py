@@ -12,10 +12,9 @@ from .gap_aware import GapAwareStudy
 from .gem import Gem, GemFigures
 from .illustration import Illustration
 from .jin import Contention, JinStudy
-from .results import Results
 from .slowmo import SlowMoStudy
 from .sparse import Sparse
-from .study import Finding, Published, Scale, Study, texts
+from .study import Finding, Published, Results, Scale, Study, texts
 
 STUDIES: dict[str, Study] = {
     study.name: study

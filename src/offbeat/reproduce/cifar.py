@@ -39,10 +39,9 @@ from ..simulator.speed import Gamma
 from ..tasks.cifar import TRAIN, Cifar10, Model
 from ..trace import Evaluation
 from .arms import NESTEROV, ONE, Arm, Outcomes, Variant
-from .curves import CurveStudy, Panel
 from .jin import MESSAGE, SYNCHRONOUS
-from .paper_study import PaperStudy
 from .study import PAPERS, Scale, seconds_until
+from .study_kinds import CurveStudy, Panel, PaperStudy
 from .tasks import HeldOut
 
 MARGIN = 0.02

@@ -16,8 +16,8 @@ from ..methods import (
 from ..simulator.cluster import Cluster
 from ..tasks import Cifar10, Recipe
 from .arms import NESTEROV, ONE, Arm, Outcomes
-from .paper_study import TUNED, Measure, Panels, PaperStudy, learnt_loss, seconds_to, unless_collapsed
 from .study import Scale
+from .study_kinds import TUNED, Measure, Panels, PaperStudy, learnt_loss, seconds_to, unless_collapsed
 from .tasks import Controlled, SmallMnist
 from .verdicts import Claim, Criterion
 

@@ -14,8 +14,8 @@ from ..methods import (
 from ..simulator.cluster import Cluster
 from ..tasks import Cifar10
 from .arms import NESTEROV, ONE, Arm, Outcomes
-from .paper_study import EQUAL, Panels, PaperStudy, learnt_loss
 from .study import Scale
+from .study_kinds import EQUAL, Panels, PaperStudy, learnt_loss
 from .tasks import Controlled, Letters
 from .verdicts import Claim
 

@@ -22,9 +22,8 @@ from ..simulator.cluster import Cluster
 from ..simulator.speed import Gamma
 from ..tasks import Mnist
 from .arms import ONE, Arm, Outcomes
-from .paper_study import TUNED, Measure, Panels, PaperStudy, learnt_loss, unless_collapsed
-from .results import means
-from .study import Finding, Published, Scale, Study, as_they_are, by_workers, over_seeds, ratio, runs
+from .study import Finding, Published, Scale, Study, as_they_are, by_workers, means, over_seeds, ratio, runs
+from .study_kinds import TUNED, Measure, Panels, PaperStudy, learnt_loss, unless_collapsed
 from .tasks import Controlled, SmallMnist
 from .verdicts import Claim, Criterion
 

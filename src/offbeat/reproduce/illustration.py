@@ -14,9 +14,8 @@ from ..simulator.cluster import Cluster
 from ..simulator.network import Network
 from . import jin
 from .arms import NESTEROV, ONE, Arm, Outcomes
-from .curves import CurveStudy, Panel, found
-from .paper_study import seconds_to
 from .study import Scale, finding
+from .study_kinds import CurveStudy, Panel, found, seconds_to
 from .tasks import ShiftedDigits
 
 PARAMETERS = 3594

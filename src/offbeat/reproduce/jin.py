@@ -26,9 +26,8 @@ from ..simulator.network import Network
 from ..simulator.speed import Fixed
 from ..tasks import Cifar10, TimeOnly
 from .arms import NESTEROV, ONE, Arm, Outcomes, Variant
-from .paper_study import EQUAL, Measure, Panels, PaperStudy, seconds_to
-from .results import means
-from .study import Finding, Published, Scale, Study, as_they_are, by_workers
+from .study import Finding, Published, Scale, Study, as_they_are, by_workers, means
+from .study_kinds import EQUAL, Measure, Panels, PaperStudy, seconds_to
 from .tasks import Controlled, Letters
 from .verdicts import Claim, Criterion
 

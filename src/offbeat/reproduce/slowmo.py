@@ -16,8 +16,8 @@ from ..simulator.cluster import Cluster
 from ..simulator.network import Network
 from ..tasks import Cifar10
 from .arms import NESTEROV, ONE, Arm, Outcomes, Variant
-from .paper_study import APART, Measure, Panels, PaperStudy, learnt_loss, unless_collapsed
 from .study import Scale
+from .study_kinds import APART, Measure, Panels, PaperStudy, learnt_loss, unless_collapsed
 from .tasks import Controlled, SmallMnist
 from .verdicts import HOLDS, Claim, Criterion
 

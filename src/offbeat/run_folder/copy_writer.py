@@ -25,8 +25,7 @@ from ..storage import snapshot
 from ..storage.checkpoint import OF_RUN, names_in, path_of, prune
 from ..storage.container import require_intact
 from ..tensors.tensor_bytes import view
-from .archive import SNAPSHOTS, STATE
-from .trace_writer import WriteReporter
+from .archive import SNAPSHOTS, STATE, WriteReporter
 
 TICK = 0.2
 """Seconds between two looks at the copy."""

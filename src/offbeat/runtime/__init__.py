@@ -11,8 +11,7 @@ rare order of events. The runtime therefore has three layers:
     protocol/    *State machines* make all decisions, without I/O. They take an event and the time, and return effects.
     net/         The *reactor* reads and writes all connections of a process, in one loop under one lock.
 
-Beside them, `rendezvous` and `jobs` say how a process finds its run, `shutdown` has the time limits for its end, and
-`meter` measures its processor time.
+Beside them, `rendezvous` and `jobs` say how a process finds its run, and `shutdown` has the time limits for its end.
 
 A slow handler delays every connection of its process, so evaluations and file writes run in other threads. A snapshot
 is written from references to the state, which never changes.

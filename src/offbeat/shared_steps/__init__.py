@@ -6,9 +6,6 @@ while the helper computes. After each step, the main worker *publishes* the weig
 the helpers. Gradients and weight deltas travel in pieces while the workers compute. A helper holds nothing that the run
 could lose, so it may leave at any time.
 
-Each weight delta makes a new *version* of the model. It is usually quantized, so each worker keeps a *mirror*: the
-weights that all published deltas add up to. A *dense* one is not quantized, and holds the weights themselves.
-
 A helper may also get an *early* job for the next step, which it computes at an estimate of that step's weights.
 
 These modules make the decisions:
@@ -19,20 +16,16 @@ These modules make the decisions:
     bookkeeping.py  the dealer's records of its helpers, their jobs and the unfinished steps
     times.py        statistics of measured computing and transfer times
     measures.py     predicts speeds, the best quantization and the bottleneck from those
-    cuts.py         where to cut the batch of a step with too few micro-batches, and how to weigh the parts
     lag.py          whether helpers work one step ahead
-    auditor.py      when to audit a step, and whose gradients count afterwards
-    audits.py       compares a helper's gradients with the main worker's, and explains a difference
+    auditor.py      when to compare a helper's gradients with the main worker's, how, and whose count afterwards
     review.py       the figures for the trace, and the notices about what holds the run up
     choice.py       predicts the speed-up, and words the notices about it
     backoff.py      how long to wait before trying something again
 
-These encode the tensors in messages. The frames and requests themselves, such as `Jobs` and `AskJob`, are in
-`runtime.protocol.wire.frames` and `runtime.protocol.accounts.requests`:
+These define the messages:
 
     buckets.py      divides a model into buckets, each of which travels as one piece
-    codecs.py       the byte format of quantized numbers
-    pieces.py       encodes and decodes one piece on any device, and lists the codecs that a step can use
+    pieces.py       the byte format of one piece, its coding on any device, and the codecs that a step can use
     messages.py     the model-sized vectors that workers keep between messages
 
 None of them has a clock, a thread or a connection, so the simulator and real runs use the same code. The subpackages

@@ -18,7 +18,7 @@ If the caller names the following step's micro-batches too, the dealer gives tho
 such a job when it is done with its present one, at an estimate of the weights unless the true ones have arrived.
 Without a following step, the same code trains in lockstep.
 
-If the caller cuts a step, the dealer gets the parts, and treats each as a micro-batch: see `cuts`.
+If the caller cuts a step, the dealer gets the parts, and treats each as a micro-batch: see `script.cuts`.
 
 A *duplicate* job has micro-batches that the main worker computes too, so nobody waits for it. It is either an audit, or
 a *trial*, which measures the speed of a helper that gets no other work.

@@ -18,10 +18,10 @@ from ..core.server import ParameterServer
 from ..core.values import limit_of
 from .cluster import Cluster, MemberEvent
 from .gradients import GradientResult
+from .population import Computed, SimulatedWorker
 from .run import Run
 from .server_visits import ClockedVisits
 from .simulation import Simulation
-from .workers import Computed, SimulatedWorker
 
 Settings = Callable[[ParameterServer], None]
 """Gives a server the learning rate and the other settings that go with a gradient."""

@@ -16,9 +16,8 @@ from ..core.periodic import RoundClock
 from ..core.topology import Members
 from ..trace import Incident, Trace
 from .clock import Clock
-from .population import PeerPopulation, Population
+from .population import Letter, PeerPopulation, Population, SimulatedWorker, may_send
 from .transport import Transport
-from .workers import Letter, SimulatedWorker, may_send
 
 
 class OneWayMessages:

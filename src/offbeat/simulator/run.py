@@ -8,17 +8,15 @@ import torch
 from torch import Tensor
 
 from .._base.throughput import SHARED_TRAFFIC
-from ..auto.pilot import Pilot
-from ..auto.watchdog import BestModel, Objective, Vitals
+from ..auto.divergence import BestModel, Objective, Pilot, Vitals
 from ..core.method import Message
 from ..core.problem import Problem
 from ..errors import Diverged
 from ..model import vitals
 from ..trace import Evaluation, Event, Incident, Trace
 from .clock import Clock
-from .population import Population
+from .population import Computed, Population, SimulatedWorker
 from .speedup import Speedup
-from .workers import Computed, SimulatedWorker
 
 
 @dataclass

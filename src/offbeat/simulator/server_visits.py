@@ -16,9 +16,8 @@ from ..core.server import ParameterServer
 from ..core.units import Steps
 from ..trace import Decision, Notice, Trace
 from .network import span
-from .population import ServerPopulation
+from .population import Computed, ServerPopulation, SimulatedWorker, Transfer
 from .transport import Transport
-from .workers import Computed, SimulatedWorker, Transfer
 
 
 class ServerVisits:

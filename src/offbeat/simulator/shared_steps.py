@@ -38,9 +38,9 @@ from ..shared_steps.plan import BACKWARD, FORWARD, MAIN, JobCourse
 from ..shared_steps.planner import CloseJobs, Deal, DealAhead
 from ..shared_steps.times import TransitMeter
 from ..trace import Notice
+from .population import Computed, SimulatedWorker
 from .run import Recorder
 from .transport import Transport
-from .workers import Computed, SimulatedWorker
 
 
 def shareable(method: Method, problem: Problem, wish: Wish) -> Accumulated | None:

@@ -24,7 +24,7 @@ from torch import Tensor
 from .._base.provenance import versions
 from .._base.switches import Wish, checked_wish
 from ..auto.choice import Automatic
-from ..auto.pilot import Pilot
+from ..auto.divergence import Pilot
 from ..core.clocked import ClockedMethod
 from ..core.loops import (
     SERVER,
@@ -54,14 +54,13 @@ from .clock import Clock
 from .cluster import Cluster, ClusterDraws, Crash, Crashes, Join, Leave, MemberEvent
 from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched, result_of
 from .peers import OneWayMessages, PeerVisits, Reductions, TimedRounds
-from .population import PeerPopulation, ServerPopulation, average, population
+from .population import Computed, PeerPopulation, ServerPopulation, SimulatedWorker, average, population
 from .processors import Processors
 from .run import Recorder, Run
 from .server_visits import ClockedVisits, ServerVisits, Surroundings
 from .shared_steps import JobStage, SimulatedSharing, shareable
 from .timing_only import run_server, stand_in, timing_only
 from .transport import Transport
-from .workers import Computed, SimulatedWorker
 
 
 class Simulation:

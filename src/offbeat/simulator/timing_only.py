@@ -16,7 +16,7 @@ from ..core.method import Message, Method, ServerMethod
 from ..core.periodic import OuterMethod, PeriodicMethod
 from ..core.server import ParameterServer
 from ..trace import Event, Trace
-from .workers import SimulatedWorker
+from .population import SimulatedWorker
 
 
 def stand_in(method: ServerMethod, x0: Tensor) -> Tensor:

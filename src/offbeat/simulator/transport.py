@@ -10,8 +10,8 @@ from ..trace import Traffic
 from .clock import Clock
 from .cluster import Cluster, hooks
 from .network import NetworkTraffic
+from .population import SimulatedWorker, Transfer
 from .processors import Processors
-from .workers import SimulatedWorker, Transfer
 
 
 class Transport:

@@ -5,9 +5,8 @@ worker also writes *checkpoints*, which add its optimizer and its script's state
 continue exactly, but it may be older than the host's model.
 
     container     the file format of both: written completely or not at all, and checked by a hash
-    snapshot      writes and reads snapshots
+    snapshot      writes and reads snapshots, and their outlines, which checkpoints contain and guests receive
     checkpoint    writes and reads checkpoints
-    outlines      snapshots without their vectors, which checkpoints contain and guests receive
     lineage       to which checkpoints a run may go back, and what that costs
     migrations/   upgrades what earlier releases have stored, for these files and all others
 

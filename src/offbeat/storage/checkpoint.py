@@ -36,7 +36,7 @@ from . import container
 from .lineage import place_of
 from .migrations import checkpoints, snapshots
 from .migrations.snapshots import RunContext
-from .outlines import decode_changes, outline_of
+from .snapshot import decode_changes, outline_of
 
 CHECKPOINTS = "checkpoints"
 """The folder of the files, in that of the main worker."""

@@ -149,18 +149,18 @@ class StateAccount(NamedTuple):
     """Each key of the module's ``state_dict``, with the name of its tensor. Tied parameters have several keys, one
     name."""
     digests: Sequence[int | None] = ()
-    """The digest of each entry (`digests.digest`); None for an entry that is not compared."""
+    """The digest of each entry (`tensor_bytes.digest`); None for an entry that is not compared."""
     whole: bool = True
     """Whether this is the whole model. False if it is sharded over the ranks of a worker."""
     sums: Sequence[int] = ()
-    """The `digests.WordSum` of each entry, for a run that has stored no digests; empty: not known."""
+    """The `tensor_bytes.WordSum` of each entry, for a run that has stored no digests; empty: not known."""
     earlier: Sequence[int | None] = ()
     """Of a worker that joins again: the digest of each entry, for a host that has lost the run's. Else empty."""
     sealed: Sequence[int] = ()
     """The entries that the worker can neither send nor overwrite. A quantized one has the digest of its codes, and an
     offloaded one has none."""
     likenesses: Sequence[bytes] = ()
-    """The `digests.likeness` of each entry, for a run that has it in the other half precision; empty: not known."""
+    """The `tensor_bytes.likeness` of each entry, for a run that has it in the other half precision; empty: not known."""
 
     @property
     def small(self) -> set[int]:

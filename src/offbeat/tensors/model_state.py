@@ -1,22 +1,31 @@
-"""The frozen parameters and buffers of a run, at its host.
+"""What a host keeps of a model besides the method's vector: frozen parameters, buffers, and weights set by hand.
 
-A script that sets no seed creates different ones in each process, so all workers receive those of the first one. Each
-worker describes its own when it joins: names, shapes, dtypes and digests. `state_transfers` decides which data travel.
+**Frozen parameters and buffers.** A script that sets no seed creates different ones in each process, so all workers
+receive those of the first one. Each worker describes its own when it joins: names, shapes, dtypes and digests.
+`state_transfers` decides which data travel.
 
 A script may change these tensors, such as running statistics, or an average of the weights. Each worker then has its
 own, and sends them when it leaves. The host keeps one `Changed` version of each, for the result and for newcomers.
+
+**Weights that scripts have set** after their last steps, by loading or constraining them, are in the result exactly.
+They cannot travel as an update: a method would scale them, add them up over the workers, or send them through a codec.
+So they are laid over the method's model, in a vector of their own that has NaN for all other weights.
+
+Only weights that a script has changed count. Those that are merely equal at all workers may lack an update that none of
+them has received yet.
 """
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self
 
 import torch
 from torch import Tensor
 
-from ..kernels.vector import dense
+from ..kernels.vector import Vector, dense, in_blocks
 from .description import AVERAGE, SAME_DTYPE, STATE_DTYPES, StateAccount, StateEntry, difference
-from .digests import HALVES, are_alike, digest
-from .tensor_bytes import as_bytes
+from .tensor_bytes import HALVES, are_alike, as_bytes, digest
 
 
 class Vault(Protocol):
@@ -63,7 +72,7 @@ class ModelState:
         self.account, self.data = account, data or {}
         self.digests = [] if account is None else list(account.digests)  # of the run's entries; None: unknown
         self.sums: dict[int, int] = {}
-        """The `digests.WordSum` of entries whose digest is unknown, by index, from an older run."""
+        """The `tensor_bytes.WordSum` of entries whose digest is unknown, by index, from an older run."""
         self.likenesses = {} if account is None else dict(enumerate(account.likenesses))
         """See `StateAccount.likenesses`; by index."""
         self.is_restored = False
@@ -290,3 +299,54 @@ def shaped(data: Tensor, entry: StateEntry) -> Tensor:
     if data.storage_offset() % dtype.itemsize:
         data = data.clone()
     return data.view(dtype).view(entry.shape)
+
+
+class Values(NamedTuple):
+    """The weights that one script has set after its last step."""
+
+    x: Tensor  # [d]; NaN where it has set nothing
+    is_load: bool  # else they are those of a constraint, which the script applies after each step
+
+
+def overlaid(x: Tensor, values: Tensor) -> Tensor:
+    """``x`` [d] with those of the ``values`` [d] that are finite."""
+    return torch.where(_is_set(values), values, x)
+
+
+@dataclass(frozen=True)
+class RunValues:
+    """The `Values` of all workers that have left, merged into one vector."""
+
+    x: Tensor
+    """[d]; NaN where no script has set a weight, and inf where constraints have led to different values."""
+    worker: int
+    """The worker whose values count first: the lowest one that has loaded weights, or else the last one."""
+    is_load: bool
+    horizon: int
+    """`Leases.dealt` when they were set. If the run uses more, it has trained on."""
+
+    def merged(self, other: RunValues) -> tuple[RunValues, int]:
+        """The values of both, and the number of weights in which their loads contradict each other.
+
+        A load counts more than a constraint, and that of a lower worker more than that of a higher one. Where
+        constraints have left different values, neither holds for the sum of the updates, which therefore stays.
+        """
+        first, second = sorted((other, self), key=lambda each: (not each.is_load, each.worker))
+        x = torch.where(first.x == first.x, first.x, second.x)
+        differs = (first.x - second.x).abs() > 0
+        if not first.is_load:
+            x = torch.where(differs, torch.full_like(x, math.inf), x)
+        contradictions = int(differs.to(x.dtype).sum()) if second.is_load else 0
+        return RunValues(x, first.worker, first.is_load, max(self.horizon, other.horizon)), contradictions
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the fields, to be saved in a snapshot."""
+        return vars(self) | {"x": self.x.alias() if isinstance(self.x, Vector) else self.x}
+
+    @classmethod
+    def from_state_dict(cls, saved: dict[str, Any]) -> Self:
+        return cls(**saved | {"x": in_blocks(saved["x"])})
+
+
+def _is_set(values: Tensor) -> Tensor:
+    return values.abs() < math.inf

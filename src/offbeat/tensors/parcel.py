@@ -10,8 +10,7 @@ from ..kernels.batch import export
 from ..kernels.blocks import Block
 from ..kernels.cores import together
 from ..kernels.vector import Vector, peeked
-from .digests import block_digest
-from .tensor_bytes import aligned_bytes
+from .tensor_bytes import aligned_bytes, block_digest
 
 Chunk = Tensor | int
 """The bytes of one block, ``uint8 Tensor[n]``; or only their number, if the receiver has them already."""

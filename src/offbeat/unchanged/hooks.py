@@ -19,9 +19,9 @@ from typing import Any
 
 from wrapt import register_post_import_hook
 
+from .. import patches
 from .._base import porting
 from .._base.porting import is_ported
-from ..compat import patches
 
 VARIABLES = {"RANK": "0", "LOCAL_RANK": "0", "GROUP_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
 VARIABLES |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}

@@ -17,8 +17,8 @@ from torch.nn.modules.module import (
 )
 from torch.optim import Optimizer
 
+from .. import patches
 from .._base import porting
-from ..compat import patches
 
 if TYPE_CHECKING:
     from ..runtime.rendezvous import Rendezvous

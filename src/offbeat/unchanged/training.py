@@ -10,8 +10,8 @@ from torch._dynamo.eval_frame import OptimizedModule
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
-from ..replica.models import ONE_MODEL
 from ..replica.replica import Replica, step_without_update
+from ..replica.script_objects import ONE_MODEL
 
 NO_MODULE = (
     "the parameters of its optimizer belong to no torch.nn.Module, so a simulation cannot tell when they are evaluated: "

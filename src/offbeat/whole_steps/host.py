@@ -31,7 +31,7 @@ from ..runtime.protocol.hosting.mode import HostedRun
 from ..runtime.protocol.hosting.sessions import State, is_near
 from ..runtime.protocol.wire import frames as f
 from ..runtime.protocol.wire.events import INFO
-from ..storage.outlines import OLD_COPY, Entries, entries_of
+from ..storage.snapshot import OLD_COPY, Entries, entries_of
 from ..trace import Decision, Operations
 
 LARGE = 1 << 18

@@ -5,7 +5,7 @@ import torch
 
 import offbeat as ob
 from offbeat.methods.added_moves import fleet
-from offbeat.methods.added_moves.codecs import TERNARY, prices
+from offbeat.methods.added_moves.messages import TERNARY, prices
 from offbeat.methods.added_moves.plan import ExchangeTimes, Pace, Pinned
 from offbeat.methods.added_moves.timetable import RoundPlan, Row, Situation, Timetable
 from tests.methods.added_moves.test_method import MODEL, cluster, slide

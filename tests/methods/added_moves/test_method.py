@@ -12,8 +12,7 @@ from offbeat.core.compression import Malformed
 from offbeat.core.loops import Node, last_messages
 from offbeat.core.server import ParameterServer
 from offbeat.methods.added_moves import messages
-from offbeat.methods.added_moves.codecs import TERNARY
-from offbeat.methods.added_moves.messages import header_of
+from offbeat.methods.added_moves.messages import TERNARY, header_of
 from offbeat.methods.added_moves.timetable import FIRST_OVERLAP
 from tests.support.bowl import Bowl
 

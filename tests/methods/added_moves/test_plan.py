@@ -12,7 +12,7 @@ import torch
 import offbeat as ob
 from offbeat.core.clocked import Costs
 from offbeat.core.server import ParameterServer
-from offbeat.methods.added_moves.codecs import DENSE, TERNARY, prices
+from offbeat.methods.added_moves.messages import DENSE, TERNARY, prices
 from offbeat.methods.added_moves.method import LARGE
 from offbeat.methods.added_moves.plan import Bottleneck, Choice, ExchangeTimes, Pace, Pinned, Planner
 from offbeat.trace import Load

@@ -5,7 +5,7 @@ import pytest
 import offbeat as ob
 from offbeat.integrations.trainers import Steps, expect_library_loop
 from offbeat.replica.data.passes import PassPlan
-from offbeat.runtime.protocol.accounts import lead_limit as lead_limit
+from offbeat.runtime.protocol.accounts import allocation as lead_limit
 from offbeat.runtime.protocol.config import RunConfig
 from tests.replica.test_counters import join, step
 from tests.support.virtual_runs import compute

@@ -8,7 +8,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 import offbeat as ob
-from offbeat.replica.data import leased_stream
+from offbeat.replica.data import leased_pass
 from offbeat.runtime.protocol.accounts.allocation import LeaseGranter, PassOpener
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Opening
@@ -47,7 +47,7 @@ def test_a_guest_shares_each_pass_of_a_stream(clock: Clock, method) -> None:
 
 @pytest.mark.parametrize("kept", [2, 100], ids=["by reading again", "from memory"])
 def test_the_item_of_a_lost_guest_is_trained_and_an_endless_stream_ends(clock: Clock, kept, monkeypatch) -> None:
-    monkeypatch.setattr(leased_stream, "KEPT_ITEMS", kept)
+    monkeypatch.setattr(leased_pass, "KEPT_ITEMS", kept)
     run, loader = clock.serve(run_config(workers=1, has_invitation=True)), DataLoader(Numbers(None))
     first, guest = (ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(k), max_steps=20) for k in range(2))
     run.let_others_begin()

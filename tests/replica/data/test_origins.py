@@ -215,8 +215,8 @@ def test_a_skip_without_a_readable_order_trains_and_warns(orders, caplog, fault)
 
 
 def test_only_the_newest_orders_are_kept_and_no_other_file_is_deleted(orders, monkeypatch):
-    monkeypatch.setattr("offbeat.replica.data.origins.MOST", 2)
-    monkeypatch.setattr("offbeat.replica.data.origins.SLACK", 1)
+    monkeypatch.setattr("offbeat.replica.data.orders.MOST", 2)
+    monkeypatch.setattr("offbeat.replica.data.orders.SLACK", 1)
     orders.mkdir()
     (orders / "my-own-four-words").touch()
     part_of_epochs(0)

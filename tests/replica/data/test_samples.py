@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 import offbeat as ob
 from offbeat.replica.data import comparison
-from offbeat.replica.data.samples import sample_of
+from offbeat.replica.data.sources import sample_of
 from offbeat.runtime.protocol.accounts.samples import certainly_differ, differences, may_differ
 from tests.support.loaders import leave_run, make_replicas, run_config, train_step
 from tests.support.virtual_runs import Clock

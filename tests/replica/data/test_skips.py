@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
-from offbeat.replica.guesses.skips import MAX_IDLE
+from offbeat.replica.data.guesses import MAX_IDLE
 from offbeat.runtime.protocol.accounts.dispatcher import Dispatcher
 from offbeat.runtime.protocol.accounts.leases import Leases
 from offbeat.runtime.protocol.accounts.minibatches import Lease, Opening

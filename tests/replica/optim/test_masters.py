@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 import offbeat as ob
-from offbeat.replica.optim.masters import MasterWeights
+from offbeat.replica.optim.mixed_precision import MasterWeights
 from tests.support.cases import matrix_pairs
 from tests.support.loaders import run_config
 from tests.support.optimizers import HiddenMasters, MastersInList, MastersInOptimizer, MastersInState, MastersInVector

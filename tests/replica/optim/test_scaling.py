@@ -3,7 +3,7 @@
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from offbeat.replica.optim.scaling import unscaling
+from offbeat.replica.optim.mixed_precision import unscaling
 
 
 class Operations(TorchDispatchMode):

@@ -13,7 +13,7 @@ from offbeat.kernels.vector import Vector
 from offbeat.runtime.net import connection, outbox
 from offbeat.runtime.net.staging import Staging
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.hosting.needs import Needs
+from offbeat.runtime.protocol.hosting.admission import Needs
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire import progress
 from offbeat.runtime.protocol.wire.events import PartReceived

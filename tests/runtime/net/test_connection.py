@@ -16,12 +16,10 @@ import torch
 
 from offbeat._base.formats import Corrupt
 from offbeat.runtime.net import connection, network, outbox, reactor, sockets
-from offbeat.runtime.net.network import any_host, listen
-from offbeat.runtime.net.strangers import MAX_STRANGERS
+from offbeat.runtime.net.network import MAX_STRANGERS, any_host, listen
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import DeadlinePassed, Event, Opened, PartReceived
-from offbeat.runtime.protocol.wire.framing import PayloadPlace, checksum, encode
-from offbeat.runtime.protocol.wire.handshake import GREETING
+from offbeat.runtime.protocol.wire.framing import GREETING, PayloadPlace, checksum, encode
 from tests.support.endpoints import (
     TOKEN,
     Endpoint,

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from offbeat.runtime.net import sockets
-from offbeat.runtime.net.selector import Bell, Idle, SocketIdle, SocketSelector, make_selector
+from offbeat.runtime.net.reactor import Bell, Idle, SocketIdle, SocketSelector, make_selector
 
 pytestmark = pytest.mark.portable
 

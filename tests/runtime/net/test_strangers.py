@@ -16,9 +16,9 @@ import torch
 
 import offbeat as ob
 from offbeat._base.security import require_secret, tls_context
-from offbeat.runtime.net import connection, sockets, strangers
-from offbeat.runtime.net.strangers import MAX_LINES, MAX_STRANGERS
-from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, Handshake
+from offbeat.runtime.net import connection, network, sockets
+from offbeat.runtime.net.network import MAX_LINES, MAX_STRANGERS
+from offbeat.runtime.protocol.wire.framing import GREETING, NONCE, Handshake
 from offbeat.runtime.rendezvous import Rendezvous
 from tests.support.cases import matrix_except
 from tests.support.endpoints import TOKEN, Endpoint, serve_until
@@ -176,7 +176,7 @@ def test_later_complaints_are_counted_over_ever_longer_times(
 ) -> None:
     host, lines, timers = make_endpoint(), list[str](), list[tuple[float, Callable[[], None]]]()
     monkeypatch.setattr(host.network, "call_later", lambda *timer: timers.append(timer))
-    complaints = strangers.Strangers(host.network, lines.append)
+    complaints = network.Strangers(host.network, lines.append)
     for count in MAX_LINES + 1000, 7:
         for k in range(count):
             complaints.complain(f"number {k}")
@@ -193,7 +193,7 @@ def test_later_complaints_are_counted_over_ever_longer_times(
 def test_a_machine_that_opens_many_connections_displaces_only_its_own(
     make_endpoint: MakeEndpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(strangers, "MAX_STRANGERS", 4)
+    monkeypatch.setattr(network, "MAX_STRANGERS", 4)
     monkeypatch.setattr(connection, "PROOF_TIMEOUT", 100.0)
     host, distant = make_endpoint(), make_endpoint()
     listener = host.network.listen("127.0.0.1", 0, host)

@@ -18,8 +18,7 @@ from offbeat.runtime.net.stream import END, HEADER, LANES, MAX_SEGMENT
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import PartReceived
-from offbeat.runtime.protocol.wire.framing import PayloadPlace, checksum, encode
-from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake, Lane
+from offbeat.runtime.protocol.wire.framing import NONCE, Handshake, Lane, PayloadPlace, checksum, encode
 from offbeat.tensors.parcel import Parcel
 from tests.support.cases import matrix_except
 from tests.support.endpoints import TOKEN, Endpoint, connected_pair, linux_only, serve_until

@@ -24,7 +24,7 @@ from offbeat.runtime.net.stream import Stream
 from offbeat.runtime.net.tls import TlsSocket
 from offbeat.runtime.protocol.wire.events import Closed, Event, Opened, PartReceived, Received
 from offbeat.runtime.protocol.wire.frames import Model
-from offbeat.runtime.protocol.wire.handshake import NONCE, Handshake
+from offbeat.runtime.protocol.wire.framing import NONCE, Handshake
 from offbeat.tensors.parcel import Parcel
 from tests.support.endpoints import Endpoint, serve_until
 from tests.support.peer_runs import PROBLEM, Run, start_run

@@ -8,7 +8,7 @@ import torch
 import offbeat as ob
 from offbeat.host.modes import AutomaticMode
 from offbeat.parameter_server.server import ServerMode
-from offbeat.peers.host.coordinator import CoordinatorMode
+from offbeat.peers.coordinator import CoordinatorMode
 from offbeat.runtime.protocol.accounts.minibatches import COUNTED, Lease, Opening
 from offbeat.runtime.protocol.accounts.requests import LeaseRequest
 from offbeat.runtime.protocol.host import FromSnapshot

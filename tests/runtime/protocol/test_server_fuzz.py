@@ -19,8 +19,19 @@ from offbeat.runtime.protocol.accounts.requests import Handback, LeaseRequest
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.form import Form
-from offbeat.runtime.protocol.wire.framing import AT_ONCE, MAX_FRAME, SIZE, Decoder, PayloadPlace, checksum, encode
-from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE, REFUSAL, Handshake
+from offbeat.runtime.protocol.wire.framing import (
+    AT_ONCE,
+    GREETING,
+    MAX_FRAME,
+    NONCE,
+    REFUSAL,
+    SIZE,
+    Decoder,
+    Handshake,
+    PayloadPlace,
+    checksum,
+    encode,
+)
 from offbeat.trace import Event, Load
 from tests.support.host_harness import HostHarness, decode_frames, frame_bytes
 from tests.support.hostile import EXAMPLES, corrupted_bytes, flip_bits

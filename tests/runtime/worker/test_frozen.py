@@ -17,15 +17,14 @@ from offbeat.names import read
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.worker import frozen
+from offbeat.runtime.worker.dialing import agree_on_terms
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink
-from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
 from offbeat.storage.migrations import unnumbered
 from offbeat.tensors.description import StateAccount, StateEntry, TensorChange
-from offbeat.tensors.digests import WORDS, digest, digest_and_sum
 from offbeat.tensors.model_state import ModelState
-from offbeat.tensors.tensor_bytes import PART, as_bytes, parts
+from offbeat.tensors.tensor_bytes import PART, WORDS, as_bytes, digest, digest_and_sum, parts
 from tests.support.host_harness import HostHarness
 from tests.support.hostile import FakeNetwork
 from tests.support.runs import ServerThread, wait_until

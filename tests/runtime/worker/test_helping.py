@@ -12,8 +12,8 @@ from offbeat.runtime.protocol.wire.frames import WeightDeltaPiece
 from offbeat.shared_steps import buckets
 from offbeat.shared_steps.pieces import PackerPair
 from offbeat.shared_steps.worker import engine
+from offbeat.shared_steps.worker.engine import Placement
 from offbeat.shared_steps.worker.helping import HelperEngine
-from offbeat.shared_steps.worker.placement import Placement
 
 pytestmark = pytest.mark.quick
 

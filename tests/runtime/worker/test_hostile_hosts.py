@@ -15,7 +15,7 @@ import offbeat as ob
 from offbeat.entry import enter
 from offbeat.model.layout import ParameterEntry
 from offbeat.names import read
-from offbeat.run_folder.export import export
+from offbeat.run_folder.model_file import export
 from offbeat.runtime.net.system import System
 from offbeat.runtime.protocol.accounts.requests import AskEpoch, Grant
 from offbeat.runtime.protocol.config import RunConfig

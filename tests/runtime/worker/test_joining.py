@@ -20,7 +20,7 @@ from offbeat.parameter_server.server import ServerMode
 from offbeat.runtime.net.network import ProcessNetwork
 from offbeat.runtime.protocol.hosting.admission import Admission
 from offbeat.runtime.protocol.wire.frames import Hello
-from offbeat.runtime.protocol.wire.handshake import GREETING, NONCE
+from offbeat.runtime.protocol.wire.framing import GREETING, NONCE
 from offbeat.runtime.rendezvous import Rendezvous
 from offbeat.runtime.worker.host_link import HostLink
 from tests.support.runs import TOKEN, connect_worker, make_logger, remote_server, wait_until

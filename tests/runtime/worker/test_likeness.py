@@ -8,9 +8,8 @@ import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.storage.migrations import unnumbered
-from offbeat.tensors.digests import are_alike, digest, likeness
 from offbeat.tensors.model_state import ModelState, shaped
-from offbeat.tensors.tensor_bytes import as_bytes
+from offbeat.tensors.tensor_bytes import are_alike, as_bytes, digest, likeness
 
 pytestmark = pytest.mark.quick
 HALVES = [torch.float16, torch.bfloat16]

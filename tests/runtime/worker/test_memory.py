@@ -16,8 +16,8 @@ def test_a_worker_refuses_a_run_that_does_not_fit_with_the_figure_and_the_cures(
     serve: Serve, method: ob.Method, copies: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The model has 10 MB, and the script 500 MB."""
-    monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", lambda: 500e6)
-    monkeypatch.setattr("offbeat.runtime.worker.joining.memory", lambda: (499 + 10 * copies) * 1e6)
+    monkeypatch.setattr("offbeat.runtime.worker.dialing.memory_in_use", lambda: 500e6)
+    monkeypatch.setattr("offbeat.runtime.worker.dialing.memory", lambda: (499 + 10 * copies) * 1e6)
     run, model = serve(run_config(method, workers=1)), nn.Linear(2500, 1000, bias=False)
     with pytest.raises(ValueError, match=f"needs at least 5{copies}0 MB .* and has 5{copies - 1}9 MB") as refusal:
         ob.Replica(model, rendezvous=run.rendezvous(0))
@@ -33,8 +33,8 @@ def test_a_mac_counts_the_memory_of_its_gpu_with_gradients_and_optimizer_state(
     serve: Serve, allocated: int, kind: str, megabytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The model has 10 MB, and the script 500 MB beside those of the GPU."""
-    monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", lambda: 500e6)
-    monkeypatch.setattr("offbeat.runtime.worker.joining.OwnModel.device", torch.device("mps", 0))
+    monkeypatch.setattr("offbeat.runtime.worker.dialing.memory_in_use", lambda: 500e6)
+    monkeypatch.setattr("offbeat.runtime.worker.dialing.OwnModel.device", torch.device("mps", 0))
     monkeypatch.setattr(torch.mps, "driver_allocated_memory", lambda: allocated * 10**6)
     run, model = serve(run_config(ob.Automatic(), workers=1)), nn.Linear(2500, 1000)
     optimizer = getattr(torch.optim, kind)([{"params": [model.weight]}, {"params": [model.bias], "lr": 0.1}], 0.01)
@@ -47,7 +47,7 @@ def test_a_worker_that_joins_again_does_not_count_its_state_twice(
 ) -> None:
     run = serve(run_config(ob.Automatic(), workers=1))
     replica = ob.Replica(nn.Linear(1, 1), rendezvous=run.rendezvous(0))
-    monkeypatch.setattr("offbeat.runtime.worker.joining.memory_in_use", memory)
+    monkeypatch.setattr("offbeat.runtime.worker.dialing.memory_in_use", memory)
     run.cut(0)
     assert len(list(replica.epochs(1))) == 1
     assert replica.worker.joins == 2

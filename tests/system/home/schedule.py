@@ -14,7 +14,7 @@ import torch
 import offbeat as ob
 from offbeat._base.log import WORKER
 from offbeat.launcher.events import Paused
-from offbeat.methods.added_moves import codecs
+from offbeat.methods.added_moves import messages
 from offbeat.methods.added_moves.fleet import Fleet
 from offbeat.runtime.protocol.config import RunConfig
 from tests.support.world import World
@@ -255,7 +255,7 @@ def playing(schedule: Schedule, log=None):
     memory = "/dev/shm" if Path("/dev/shm").is_dir() else None
     with contextlib.ExitStack() as stack:
         play = Play(schedule, Path(stack.enter_context(tempfile.TemporaryDirectory(dir=memory))), log)
-        stack.enter_context(mock.patch.object(codecs, "SMALLEST", MARKS + 1))
+        stack.enter_context(mock.patch.object(messages, "SMALLEST", MARKS + 1))
         stack.enter_context(
             mock.patch.multiple(WORKER, handlers=[Logged(play.home.note)], propagate=False, level=logging.INFO)
         )

@@ -23,8 +23,8 @@ import torch
 from accelerate.utils import recursively_apply
 
 from ..._base.json import dumps
-from ...compat.patches import extend
 from ...core.method import Method
+from ...patches import extend
 from ...replica.replica import Replica
 from ...runtime.rendezvous import Rendezvous
 from ..trainers import DATA_STATE, clip_mean_by_norm, clip_mean_by_value

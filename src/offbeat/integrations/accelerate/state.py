@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from accelerate.state import PartialState
 from accelerate.utils import operations
 
-from ...compat import patches
+from ... import patches
 from ...replica.process import ONE, WorkerProcess, process_of
 from ...runtime.rendezvous import Rendezvous
 

@@ -15,12 +15,12 @@ from torch import Tensor
 from transformers.trainer_callback import ExportableState
 
 from ..._base.log import WORKER
-from ...compat.patches import extend
+from ...patches import extend
 from ...replica.data.passes import PassPlan
 from ...replica.departure import Result
 from ...replica.process import ONE, process_of
 from ...replica.replica import Replica
-from ...run_folder.export import TOKENIZER
+from ...run_folder.model_file import TOKENIZER
 from ...runtime.protocol.accounts.notes import TrainerStart
 from ..accelerate.count import FOR_LOSS
 from ..accelerate.state import present_process
@@ -36,8 +36,7 @@ from .checkpoints import (
     start_at,
 )
 from .flow import RunFlow, RunLogs
-from .sharing import TOKENS, OperationCounts, TrainerEvaluation, TrainerStep, TrlMetrics
-from .sums import TrainerSums
+from .sharing import TOKENS, OperationCounts, TrainerEvaluation, TrainerStep, TrainerSums, TrlMetrics
 
 NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_input_tokens_seen"
 """The ends of the names of those metrics of an evaluation that say nothing about the model."""

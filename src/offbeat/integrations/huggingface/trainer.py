@@ -25,17 +25,17 @@ import torch
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
+from ... import patches
 from ..._base.json import dumps
 from ..._base.porting import require_supported, version_numbers
-from ...compat import patches
-from ...compat.patches import extend
 from ...core.method import Method
 from ...overlay.simulated.start import refuse_leftover
+from ...patches import extend
 from ...replica.data.passes import PassPlan
 from ...replica.data.schedulers import advance, can_advance, follows, steps_taken
 from ...replica.data.sources import inner_loader
-from ...replica.models import ONE_MODEL
 from ...replica.replica import Replica
+from ...replica.script_objects import ONE_MODEL
 from ...runtime.protocol.accounts.notes import BEST_CHECKPOINT, TrainerStart
 from ...runtime.rendezvous import Rendezvous
 from ...shared_steps.script.micro_batches import MicroBatches

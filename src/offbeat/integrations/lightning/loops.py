@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch import Tensor
 
-from ...compat.patches import extend
+from ...patches import extend
 from ...replica.data.passes import PassPlan
 from ...replica.data.schedulers import advance
 from ...replica.departure import Result
@@ -26,8 +26,7 @@ from ...shared_steps.script.evaluation import DividedLoader
 from ...shared_steps.script.micro_batches import MicroBatches
 from ..trainers import Steps, begin_after_epochs, report_lack, run_identity
 from .callbacks import CallbackStates, Unfreezing
-from .count import RunCount
-from .logs import CutLogs, EpochLogs
+from .counting import CutLogs, EpochLogs, RunCount
 
 if TYPE_CHECKING:
     from lightning.pytorch.loops.evaluation_loop import _EvaluationLoop as ValidationLoopBase

@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from ...compat.patches import extend
 from ...core.method import Method
+from ...patches import extend
 from ...replica.data.schedulers import can_advance
 from ...replica.joining import choose_method
 from ...replica.manager import ReplicaManager
-from ...replica.neighbours import main_process_first
-from ...replica.process import ONE, process_of, rank_of
+from ...replica.process import ONE, main_process_first, process_of, rank_of
 from ...replica.replica import Replica, manager_of
 from ...runtime.rendezvous import Rendezvous
 from ..trainers import (
@@ -36,7 +35,7 @@ from ..trainers import (
     steps_on_mean,
 )
 from .callbacks import KEY, CallbackStates, Unfreezing, best_checkpoints, last_evaluation
-from .logs import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
+from .counting import LOG_SUMS, STATE_CURE, USE_SUMS, syncs_at_end
 from .loops import LightningFit, attach, is_setting_up, stand_in
 
 UNITED, SEPARATE = "lightning.pytorch", "pytorch_lightning"

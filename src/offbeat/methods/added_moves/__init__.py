@@ -8,8 +8,7 @@
     timetable.py   the server's rounds: which workers are in them, and when they end
     plan.py        the duration of a round, its codec and its overlap, from measured times
     fleet.py       which workers take part, and which stand by
-    messages.py    what workers and server send each other, and how a worker flushes what compression has held back
-    codecs.py      the kinds of compression, and what they cost
+    messages.py    what workers and server send each other, its codecs, and how a worker flushes its residual
     method.py      the class that the simulator and the runtime call
 """
 

@@ -13,7 +13,7 @@ from functools import cached_property
 from statistics import median_low
 from typing import NamedTuple
 
-from .codecs import DENSE
+from .messages import DENSE
 from .plan import DOUBT, QUEUE, YOUTH, ExchangeTimes, Pace, Planner
 
 CALLING, STANDING_BY = 1.02, 1.05

@@ -16,9 +16,20 @@ from ...core.clocked import Action, Ahead, Applied, ClockedMethod, Costs, Extent
 from ...core.descent import SGD, Rule, Tempo, count
 from ...core.method import Descending, Local
 from ...core.values import require, require_kind
-from .codecs import DENSE, TERNARY, finest_within, prices, size_of
 from .fleet import most_workers
-from .messages import ServerUpdate, UnpackedServerUpdate, UnpackedWorkerUpdate, WorkerUpdate, header_of, last_codec
+from .messages import (
+    DENSE,
+    TERNARY,
+    ServerUpdate,
+    UnpackedServerUpdate,
+    UnpackedWorkerUpdate,
+    WorkerUpdate,
+    finest_within,
+    header_of,
+    last_codec,
+    prices,
+    size_of,
+)
 from .plan import Pinned
 from .server import ClockedServerState, Member
 from .timetable import RoundPlan, Situation, Timetable

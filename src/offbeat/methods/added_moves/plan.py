@@ -15,7 +15,7 @@ from statistics import fmean, median_low
 from typing import NamedTuple
 
 from ...core.units import NO_STEPS, Steps
-from .codecs import DENSE, TERNARY, Price
+from .messages import DENSE, TERNARY, Price
 
 NEWEST, OUTLIER = 0.25, 3.0
 """A measurement has at least the weight `NEWEST` in the usual time, and counts as at most `OUTLIER` times that time."""

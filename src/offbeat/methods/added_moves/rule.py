@@ -38,7 +38,7 @@ from torch import Tensor
 from ...core.compression import no_sketch
 from ...core.descent import axpy
 from ...core.units import NO_STEPS, Steps
-from .codecs import DENSE, decode, encode, no_bytes
+from .messages import DENSE, decode, encode, no_bytes
 
 
 class Descent(NamedTuple):

@@ -13,14 +13,15 @@ from torch import Tensor
 from ...core.compression import Malformed, no_sketch
 from ...core.tree import unused
 from ...core.units import Steps
-from .codecs import DENSE, no_bytes
 from .messages import (
+    DENSE,
     Orders,
     Report,
     ServerUpdate,
     UnpackedWorkerUpdate,
     WorkerUpdate,
     is_flush_cheap,
+    no_bytes,
     refinements_after,
 )
 from .rule import Changes, Descent, Feedback, Gain

@@ -13,9 +13,8 @@ from typing import Any, NamedTuple
 
 from ...core.clocked import Costs
 from ...core.units import NO_STEPS, Steps
-from .codecs import DENSE, Price
 from .fleet import Candidate, Fleet
-from .messages import Report
+from .messages import DENSE, Price, Report
 from .plan import Choice, ExchangeTimes, Pace, Pinned, Plan, Planner, Turn, smoothed
 from .rule import Feedback, Gain, whole_workers
 

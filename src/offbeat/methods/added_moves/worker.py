@@ -10,8 +10,19 @@ from torch import Tensor
 from ...core.clocked import Action, Ahead
 from ...core.descent import Rule, count
 from ...core.tree import unused
-from .codecs import DENSE, decode, encode, no_bytes
-from .messages import Orders, Report, ServerUpdate, UnpackedServerUpdate, WorkerUpdate, header_of, refinements_after
+from .messages import (
+    DENSE,
+    Orders,
+    Report,
+    ServerUpdate,
+    UnpackedServerUpdate,
+    WorkerUpdate,
+    decode,
+    encode,
+    header_of,
+    no_bytes,
+    refinements_after,
+)
 
 OVERRUN = 3
 """A worker that trains during an exchange stops and waits after this multiple of the steps that were expected in it."""

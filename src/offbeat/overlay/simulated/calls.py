@@ -15,10 +15,9 @@ from pathlib import Path
 from typing import IO, Any
 from urllib.parse import parse_qs, urlsplit
 
-from ...compat import patches
+from ... import patches
 from ..calls import Call, OverlayEntries, OverlayEntry, RedirectedCalls, argument, text_of
-from .journal import Fact
-from .view import LARGE, RunOverlay
+from .view import LARGE, Fact, RunOverlay
 
 ARCHIVES = ".gz", ".tgz", ".tar", ".zip", ".bz2", ".xz", ".zst"
 WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC

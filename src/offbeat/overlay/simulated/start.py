@@ -6,10 +6,8 @@ import sys
 
 from ..calls import unredirected
 from .calls import RunCalls
-from .guard import Guard, allow_only
-from .journal import VARIABLE, RunSetup
-from .publishing import Embargo
-from .view import RunOverlay
+from .guard import Embargo, Guard, allow_only
+from .view import VARIABLE, RunOverlay, RunSetup
 
 RESTRICTED = "OFFBEAT_RUN_RESTRICTED"
 """The environment variable which says that a process has inherited the Landlock restriction of `allow_only`."""

@@ -4,20 +4,18 @@ A loop over `Replica.shard` is a *pass*, which all workers share. These modules 
 
     shard.py           the iterable that the script loops over. Read this first.
     indexed_pass.py    the order and the length of one pass, which are the same at all workers
-    leased_pass.py     gets this worker's minibatches of it from the host, one lease each
-    leased_stream.py   the same for data without indices
+    leased_pass.py     gets this worker's minibatches of it, or a stream's items, from the host, one lease each
     helped_pass.py     gets the micro-batches of a helper's jobs, in shared steps
     sources.py         makes minibatches from indices, with the script's own loader
-    orders.py          lists an order from given random states
-    origins.py         agrees on those states with the run
+    orders.py          agrees on random states with the run, and lists an order from them
 
 These last across passes:
 
-    passes.py          what a replica knows about its passes; it owns the next three
-    numbering.py       gives each pass its number, and runs the loop over epochs
-    position.py        the run's step as this worker knows it, and the step at which the run ends
+    passes.py          what a replica knows about its passes; it owns the next two
+    position.py        the number of each pass, the run's step as this worker knows it, and where the run ends
     host_client.py     requests to the host, warnings and refusals
-    comparison.py      checks that this worker has the run's data, by a sample from `samples`
+    comparison.py      checks that this worker has the run's data, by a sample from `sources`
+    guesses.py         infers whether the script has skipped a minibatch, or keeps track of its own progress
     data_state.py      the place in the data, for a script's own checkpoints
     reduction.py       sums over all workers after a pass, and barriers
     schedulers.py      makes learning rate schedulers follow the steps of the run

@@ -1,6 +1,6 @@
 """One pass over data that have indices: its order, its length, and its place in the run.
 
-Each worker lists the order of a pass from the same random states, its *origin*: see `origins`. So a minibatch has the
+Each worker lists the order of a pass from the same random states, its *origin*: see `orders`. So a minibatch has the
 same number everywhere. A worker then gets its minibatches in one of two ways, and may change between them within the
 pass: `leased_pass` leases them from the host, and `helped_pass` has those of the main worker's jobs.
 """
@@ -14,8 +14,7 @@ import torch
 
 from ...runtime.protocol.accounts.minibatches import Opening, PassKey
 from ...runtime.protocol.accounts.requests import AskMainPass, AskPlace, SkipFirst
-from .orders import GLOBAL, GeneratorStates, Order, SamplerState, generators_of, preserved
-from .origins import Origin, RunOrigins
+from .orders import GLOBAL, GeneratorStates, Order, Origin, RunOrigins, SamplerState, generators_of, preserved
 from .passes import Passes, PassPlan
 from .sources import AccumulatedSource, DataSource, StreamSource
 

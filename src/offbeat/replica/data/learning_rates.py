@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from ...runtime.protocol.accounts.requests import MAX_GROUPS, MAX_LR, CheckIn, Numbers, SharedLRs, ShareLRs
-from ..guesses.own_progress import OWN_COUNT, OwnCount
+from .guesses import OWN_COUNT, OwnCount
 from .passes import Passes
 
 Group = dict[str, Any]

@@ -24,14 +24,12 @@ from ...runtime.worker.run_notes import RunNotes
 from ...shared_steps.script.micro_batches import StepPart
 from ...shared_steps.script.packing import KnownClasses
 from ..exit import ExitGuard
-from ..guesses.own_progress import UNNAMED_EPOCH
-from ..guesses.skips import Skips
 from ..model_sync import ModelSync
 from .comparison import DataComparison
+from .guesses import UNNAMED_EPOCH, Skips
 from .host_client import HostClient
-from .numbering import PassNumbering
-from .origins import RunOrigins
-from .position import Attendance, Cursor, Fillers, RunLength
+from .orders import RunOrigins
+from .position import Attendance, Cursor, Fillers, PassNumbering, RunLength
 from .sources import Clones
 
 UNREAD = 256

@@ -27,8 +27,7 @@ from ...shared_steps.script.steps import SharedSteps
 from .data_state import LoaderState
 from .helped_pass import HelpedPass
 from .indexed_pass import IndexedPass
-from .leased_pass import LeasedPass, ResizedPass, sized_pass
-from .leased_stream import IndexedStream, LeasedStream
+from .leased_pass import IndexedStream, LeasedPass, LeasedStream, ResizedPass, sized_pass
 from .orders import generators_of
 from .passes import Passes, PassPlan
 from .sources import AccumulatedSource, DataSource, LoaderSource, SequenceSource, StreamSource

@@ -21,7 +21,7 @@ from ...kernels.vector import dense, is_large
 from ...model.layout import local
 from ...model.optimizer import require_parameters
 from ...model.parameters import Parameters
-from ..edits import StepMonitor
+from ..weights_state import StepMonitor
 from .inspection import CombinedOptimizer, is_torchs
 
 IN_MODEL = torch.empty(0)

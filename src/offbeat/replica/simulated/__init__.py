@@ -6,11 +6,11 @@ that is due. It then puts the next worker's parameters into the model, and that 
 
 | module | job |
 |---|---|
-| `driver` | connects the replica to a `DrivenSimulation`, and checks that the workers fit into memory |
+| `driver` | connects the replica to a `DrivenSimulation`, checks that the workers fit into memory, and reports |
 | `rule` | lets the script's one optimizer step for many workers, each with its own state |
-| `parameters` | keeps the parameters of all workers in main memory, wherever the model is |
 | `folder` | the files through which the command and the script's process talk |
-| `record` | reports the progress and the results, on the terminal and in those files |
+
+The parameters of all workers are in main memory, wherever the model is.
 
 The workers share all else that the script has: buffers such as running statistics, random generators and variables.
 """

@@ -1,18 +1,27 @@
-"""Connects the replica of a simulated script to the simulator, in place of a connection to a host."""
+"""Connects the replica of a simulated script to the simulator, in place of a connection to a host.
+
+The script's parameters are read and written as vectors in main memory, whatever the model's device and dtype. Its
+progress and its results are reported on the terminal and in its folder.
+"""
 
 import contextlib
+import logging
 import math
+import os
 import re
-from collections.abc import Hashable, Iterator, Mapping
+import time
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, SupportsFloat, cast
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.optim import Optimizer
 
-from ..._base.log import WORKER
+from ..._base.files import whole_file
+from ..._base.log import WORKER, announce
 from ..._base.machine import memory, memory_in_use
 from ..._base.porting import is_ported
 from ..._base.throughput import tuning_header
@@ -26,26 +35,138 @@ from ...core.server_optimizer import served_with
 from ...core.tree import finite, version
 from ...entry import NO_METHOD
 from ...errors import Diverged, Failure
+from ...model.layout import unwrapped_name
+from ...model.parameters import Parameters, same_numbers
 from ...names import read
 from ...parameter_server.server import set_numbers
 from ...parameter_server.standalone import Standalone
+from ...run_folder.model_file import MODEL
 from ...runtime.protocol.accounts.leases import Leases
-from ...runtime.protocol.hosting.needs import Needs, amount, worker_copies
+from ...runtime.protocol.hosting.admission import Needs, amount, worker_copies
 from ...runtime.protocol.wire.frames import Progress
 from ...runtime.rendezvous import Rendezvous
-from ...runtime.worker.describe import Introduction
+from ...runtime.worker.describe import Introduction, adapts_pretrained
 from ...runtime.worker.driver import Conduct, ScriptObserver, Terms
 from ...runtime.worker.reports import NO_REMARKS, Farewell, Remarks
 from ...simulator.driven import DrivenSimulation
 from ...simulator.gradients import GradientResult
+from ...simulator.population import SimulatedWorker
 from ...simulator.run import Run
-from ...simulator.workers import SimulatedWorker
-from ...tensors.values import overlaid
-from ..models import ONE_MODEL
+from ...tensors.model_state import overlaid
+from ...trace import Evaluation, Trace, line
 from ..optim.optimizer import OptimizerBinding
-from .folder import SimulationOrder, SimulationStatus
-from .record import ScriptRecord
+from ..script_objects import ONE_MODEL
+from .folder import BEGUN, TRACE, SimulationOrder, SimulationStatus
 from .rule import OptimizerStates, SimulatedRule
+
+STATUS_EVERY, LINE_EVERY = 0.5, 30.0
+"""Seconds between two writes of the status, and at most between two lines of progress.
+
+Each tenth of a run has one too.
+"""
+
+
+class ScriptRecord(logging.Handler):
+    """Writes the `SimulationStatus`, the trace and the model to ``folder``.
+
+    As a log handler, it also collects warnings.
+    """
+
+    def __init__(self, folder: Path, order: SimulationOrder) -> None:
+        super().__init__(logging.WARNING)
+        self.folder, self.status, self._is_cell = folder, SimulationStatus(), order.is_cell
+        self.trace = Trace()
+        self._written = self._shown = time.perf_counter()
+        self._tenths = 0  # of the run, at the last line of progress
+        self._figures: dict[str, float] = {}  # of the last evaluation, or of the model that the program keeps
+        self.status.write(folder)
+        WORKER.addHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.status.warnings.append(record.getMessage())
+
+    def say(self, text: str) -> None:
+        if not self._is_cell:
+            announce(text)
+
+    def add_step(self, loss: float, total: int | None, seconds: float) -> None:
+        """Count a step of the script, which ends at these simulated ``seconds``."""
+        status, now = self.status, time.perf_counter()
+        if self._is_cell:
+            self._mark_output()
+        if not status.steps:
+            (self.folder / BEGUN).touch()
+        status.steps, status.total = status.steps + 1, total
+        if math.isfinite(loss):
+            weight = max(1 / status.steps, 0.02)
+            status.loss = loss if math.isnan(status.loss) else status.loss + weight * (loss - status.loss)
+        if now >= self._written + STATUS_EVERY:
+            self._written = now
+            status.write(self.folder)
+        tenths = 10 * status.steps // total if total else 0
+        if tenths > self._tenths or now >= self._shown + LINE_EVERY:
+            self._tenths, self._shown = tenths, now
+            self.say(f"{status}, {seconds:,.0f} simulated seconds")
+
+    def _mark_output(self) -> None:
+        """Add the present size of the standard output to the status. In a comparison, that output is a file."""
+        size, marks = os.fstat(1).st_size, self.status.output
+        if size > (marks[-1][0] if marks else 0):
+            marks.append((size, self.status.steps))
+
+    def add_evaluation(self, figures: Mapping[str, float], score: str, is_higher_better: bool) -> None:
+        """Record an evaluation of the run's model, also one that follows the `end`."""
+        trace, status = self.trace, self.status
+        ends = [event.seconds for event in trace[-1:]] + [each.seconds for each in trace.evaluations[-1:]]
+        trace.note(evaluation := Evaluation(max(ends, default=0.0), status.steps, dict(figures)))
+        if status.has_ended:
+            with (self.folder / TRACE).open("a", encoding="utf-8") as file:
+                file.write(line(evaluation) + "\n")
+        if status.kept is None:
+            status.score, status.is_higher_better = score, is_higher_better
+        self._summarise(figures)
+
+    def keep_model(self, score: str, value: float, is_higher_better: bool) -> None:
+        """Record that the program keeps the model whose evaluation had this ``value`` as its ``score``. A figure that
+        is of no evaluation, such as the number of the step, says nothing about the model."""
+        found = [each.figures for each in self.trace.evaluations if score in each.figures]
+        if found:
+            self.status.score, self.status.is_higher_better = score, is_higher_better
+            self.status.kept, self.status.kept_among = value, len(self.trace.evaluations)
+            self._summarise(next((figures for figures in found if figures[score] == value), {score: value}))
+
+    def _summarise(self, figures: Mapping[str, float]) -> None:
+        """Let these ``figures`` be those of the run's result."""
+        self._figures, status = dict(figures), self.status
+        if status.has_ended:
+            status.figures = dict(figures) | {k: v for k, v in status.figures.items() if k not in figures}
+            status.write(self.folder)
+
+    def write_model(self, model: nn.Module, flat: Parameters, x: Tensor) -> None:
+        """Write the ``state_dict`` of ``model`` with the parameters ``x`` [d]. That of adapters lacks their base."""
+        parts = dict(zip(map(id, flat.tensors), flat.views(x), strict=True))
+        state, lacks_base = {}, adapts_pretrained(model)
+        for key, value in model.state_dict(keep_vars=True).items():
+            if id(value) in parts:
+                state[unwrapped_name(model, key)] = parts[id(value)].to(value.dtype, copy=True)
+            elif isinstance(value, Tensor) and not (lacks_base and isinstance(value, nn.Parameter)):
+                state[unwrapped_name(model, key)] = value.detach().cpu()
+        with whole_file(self.folder / MODEL, durable=False) as file:
+            torch.save(state, file)
+
+    def fail(self, failure: Failure) -> None:
+        self.status.failure, self.status.message = type(failure).__name__, str(failure)
+
+    def end(self, run: Run | None) -> None:
+        """Write the results. There is no ``run`` if it has failed, or has had no step."""
+        status = self.status
+        if run is not None:
+            status.figures = self._figures | run.summary()
+        status.has_ended = True
+        WORKER.removeHandler(self)
+        self.trace.write(self.folder / TRACE)
+        status.write(self.folder)
+
 
 WORKING_COPIES = 16
 """Vectors beside the states: the first and the best model, the sums for the trace, and the terms of a handler."""
@@ -330,3 +451,65 @@ class SimulatedWorkers(Standalone, ScriptObserver):
         """Write the run's result, which has the parameters ``x`` [d]."""
         if not self._order.is_cell:
             self._record.write_model(self._model, self._binding.flat, x)
+
+
+def copied_parameters(module: nn.Module, keeps_gradients: bool) -> Parameters:
+    """The trainable parameters of ``module``. No vector borrows their memory, because the workers take turns in it."""
+    places = {(p.dtype, p.is_cpu) for p in module.parameters() if p.requires_grad}
+    is_plain = places in ({(torch.float32, True)}, {(torch.float64, True)})
+    return (SwappedParameters if is_plain else ConvertedParameters)(module, keeps_gradients)
+
+
+class SwappedParameters(Parameters):
+    """`Parameters` that are written without raising autograd's version counters.
+
+    An evaluation may swap the weights between a forward and a backward pass, which autograd would otherwise refuse.
+    """
+
+    def write(self, x: Tensor) -> None:
+        with _unsafe_preserve_version_counter(tuple(self.tensors)):
+            self._write(x)
+
+    def _write(self, x: Tensor) -> None:
+        super().write(x)
+
+
+class ConvertedParameters(SwappedParameters):
+    """`Parameters` on an accelerator or in half precision. They are converted one by one, so that their device needs no
+    room for a vector."""
+
+    def read(self) -> Tensor:
+        self.held = self.joined(self.tensors)
+        return self.held
+
+    @torch.no_grad()
+    def _write(self, x: Tensor) -> None:
+        for p, part in zip(self.tensors, self.views(x), strict=True):
+            p.copy_(part)
+        self.held = x
+
+    def parts(self, x: Tensor) -> list[Tensor]:
+        return [part.to(at, dtype, copy=True) for part, (dtype, at) in zip(self.views(x), self._places, strict=True)]
+
+    def gradient(self) -> Tensor:
+        pairs = zip(self._dense_gradients(), self.sizes, strict=True)
+        return self.joined([torch.zeros(()).expand(size) if g is None else g for g, size in pairs])
+
+    @torch.no_grad()
+    def put_gradient(self, g: Tensor) -> None:
+        for target, part in zip(self._gradient_targets(), self.views(g), strict=True):
+            target.copy_(part)
+
+    @torch.no_grad()
+    def joined(self, tensors: Sequence[Tensor]) -> Tensor:
+        sizes = [t.numel() for t in tensors]
+        x = torch.empty(sum(sizes), dtype=self.dtype, device="cpu")
+        for part, t in zip(torch.split(x, sizes), tensors, strict=True):
+            part.view(t.shape).copy_(t)
+        return x
+
+    @torch.no_grad()
+    def _touched(self, x: Tensor) -> list[str]:
+        self._check_places()
+        rows = zip(self.names, self.tensors, self.views(x), strict=True)
+        return [name for name, p, part in rows if not same_numbers(p.cpu(), part.to(p.dtype))]

@@ -14,7 +14,7 @@ from typing import Any
 
 from ..protocol.wire.events import Closed, Event, Link
 from ..protocol.wire.frames import Frame
-from ..protocol.wire.handshake import Lane
+from ..protocol.wire.framing import Lane
 from .outbox import Outbox
 from .reactor import SIGN_INTERVAL, Owner, Reactor
 from .stream import BULK, LANES, Stream

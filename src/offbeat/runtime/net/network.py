@@ -1,6 +1,12 @@
 """The network of a process: it listens, dials, waits for events and tells the time.
 
 Tests on the virtual clock replace `ProcessNetwork` by a simulated network with the same methods.
+
+`Strangers` are the connections that a listener has accepted, and that have not proven yet that they know the token.
+Anybody can open one, and a public port is probed all day. So their number is limited, and so are their lines in the
+log.
+
+By its `Relay`, a host passes bytes between two peers that cannot dial each other. It neither decodes nor stores them.
 """
 
 import contextlib
@@ -13,9 +19,10 @@ import struct
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Hashable
-from functools import partial
-from selectors import EVENT_READ
+from functools import cached_property, partial
+from selectors import EVENT_READ, EVENT_WRITE
 from typing import Any
 
 import torch
@@ -23,14 +30,164 @@ import torch
 from ..._base import security
 from ..._base.security import is_loopback, users_token
 from ..protocol.wire.events import Closed, Event, Opened
-from ..protocol.wire.handshake import Lane
+from ..protocol.wire.framing import Lane
 from .collectives import Collectives, join
-from .connection import Connection
+from .connection import CLOSE_TIMEOUT, Connection
 from .lanes import REDIAL_PATIENCE, Redial
 from .reactor import Owner, Reactor
-from .relay import Relay
-from .sockets import connect, is_local
-from .strangers import Strangers
+from .sockets import connect, is_local, limit_silence
+
+MAX_STRANGERS = 128
+"""The most strangers of a listener. A further one replaces the oldest from the address that has the most."""
+MAX_LINES = 5
+"""Complaints about strangers that are logged one by one. Later ones are counted."""
+FIRST_COUNT = 60.0
+"""Seconds over which complaints are counted for one line. They double with each such line."""
+
+
+class Strangers:
+    """The unauthenticated connections of one listener, and the complaints about them, which ``warn`` logs."""
+
+    def __init__(self, reactor: Reactor, warn: Callable[[str], None]) -> None:
+        self.reactor, self.warn = reactor, warn
+        self.links: dict[Connection, str] = {}  # with the address that each comes from, the oldest first
+        self._logged = self._counted = 0  # complaints
+        self._last_complaint = ""
+        self._interval = FIRST_COUNT
+
+    def add(self, link: Connection, address: str) -> None:
+        """Add a connection from ``address``. A machine that opens many displaces its own, and not those of a worker."""
+        self.links[link] = address
+        if len(self.links) > MAX_STRANGERS:
+            counts = Counter(self.links.values())
+            max(self.links, key=lambda link: counts[self.links[link]]).release()
+
+    def remove(self, link: Connection, mistake: Exception | None) -> None:
+        """Forget a connection whose handshake is over. It may have failed by a ``mistake`` of the other end."""
+        self.links.pop(link, None)
+        if mistake is not None:
+            self.complain(f"refused: {mistake}: the connection is closed")
+
+    def complain(self, text: str) -> None:
+        """Log something that strangers can cause any number of times, or count it for a later line."""
+        if self._logged < MAX_LINES:
+            self._logged += 1
+            self.warn(text)
+            return
+        if not self._counted:
+            self.reactor.call_later(self._interval, self._log_count)
+        self._counted, self._last_complaint = self._counted + 1, text
+
+    def _log_count(self) -> None:
+        self.warn(
+            f"{self._counted:,} more connections have failed before proving the token in {self._interval:,.0f} s;"
+            f" the last one: {self._last_complaint}"
+        )
+        self._counted, self._interval = 0, 2 * self._interval
+
+    def close(self) -> None:
+        """Close all these connections."""
+        for link in list(self.links):
+            link.release()
+
+
+BUFFER = 1 << 18
+"""Bytes of the one buffer through which all relayed connections pass."""
+
+
+class Relay:
+    """The relayed connections of a host, at most one from each worker to each other one.
+
+    Bytes leave a socket only when the other one has taken them. So a slow receiver slows its sender, and nothing is
+    queued in this process.
+    """
+
+    def __init__(self, reactor: Reactor) -> None:
+        self.reactor = reactor
+        self.splices: dict[tuple[int, int], _End] = {}  # an end of each, by caller and callee
+
+    @cached_property
+    def buffer(self) -> memoryview:
+        return memoryview(bytearray(BUFFER))
+
+    def splice(self, first: socket.socket, second: socket.socket, workers: tuple[int, int]) -> None:
+        """Join two sockets, which belong to the relay from now on. They replace earlier ones of these ``workers``."""
+        if workers in self.splices:
+            self.splices[workers].release()
+        a, b = _End(self, first, workers), _End(self, second, workers)
+        a.other, b.other, self.splices[workers] = b, a, a
+        a.watch()
+        b.watch()
+
+    def unsplice(self, worker: int) -> None:
+        """End the connections of a worker that has left, after a while in which its last frames can pass."""
+        for workers, end in self.splices.items():
+            if worker in workers:
+                self.reactor.call_later(CLOSE_TIMEOUT, end.release)
+
+
+class _End:
+    """One of two spliced sockets."""
+
+    other: _End
+
+    def __init__(self, relay: Relay, sock: socket.socket, workers: tuple[int, int]) -> None:
+        self.relay, self.sock, self.workers = relay, sock, workers
+        self.closed = False
+        self.is_full = False  # whether it has not taken all bytes of the other end
+        self.has_ended = False  # whether its peer has sent all
+        self._events = 0
+        if sock.family in (socket.AF_INET, socket.AF_INET6):
+            limit_silence(sock, 0.0)  # no limit: a peer may not read for long, and only the other one learns why
+
+    def ready(self, events: int) -> None:
+        try:
+            if events & self._events & EVENT_WRITE:
+                self.other.pass_on()
+            if events & self._events & EVENT_READ:
+                self.pass_on()
+        except OSError:  # both peers notice it
+            self.release()
+            return
+        if self.has_ended and self.other.has_ended:
+            self.release()
+        else:
+            self.watch()
+            self.other.watch()
+
+    def pass_on(self) -> None:
+        """Move as many bytes to the other end as that takes. Raises ``OSError``."""
+        buffer, sink, sent = self.relay.buffer, self.other, 0
+        sink.is_full = False
+        try:
+            count = self.sock.recv_into(buffer, 0, socket.MSG_PEEK)
+        except BlockingIOError:
+            return
+        if not count:
+            self.has_ended = True
+            sink.sock.shutdown(socket.SHUT_WR)
+            return
+        with contextlib.suppress(BlockingIOError):
+            sent = sink.sock.send(buffer[:count])
+        sink.is_full = sent < count
+        if sent and self.sock.recv_into(buffer, sent) != sent:
+            raise ConnectionError("bytes that had arrived are gone")
+
+    def watch(self) -> None:
+        """Have the reactor report what this end waits for."""
+        events = (0 if self.has_ended or self.other.is_full else EVENT_READ) | (EVENT_WRITE if self.is_full else 0)
+        self.relay.reactor.watch(self.sock, self, self._events, events)
+        self._events = events
+
+    def release(self) -> None:
+        """Close both sockets."""
+        if not self.closed:
+            del self.relay.splices[self.workers]
+            for end in self, self.other:
+                end.closed = True
+                self.relay.reactor.watch(end.sock, end, end._events, 0)
+                end.sock.close()
+
 
 TLS = "tls://"
 """The prefix of an address whose connections are encrypted even on the loopback interface, where a port may be forwarded."""

@@ -15,8 +15,7 @@ from selectors import EVENT_READ, EVENT_WRITE
 from typing import Any
 
 from ..._base.formats import Corrupt
-from ..protocol.wire.framing import Data
-from ..protocol.wire.handshake import Lane
+from ..protocol.wire.framing import Data, Lane
 from .reactor import SIGN_INTERVAL
 from .sockets import first_bytes, send_pieces
 from .tls import RECORD, TlsSocket

@@ -1,6 +1,6 @@
 """Encrypted connections: TLS without an authority, since both ends know the run's token.
 
-The key exchange is ephemeral and does not authenticate the other end. The proofs of `protocol.wire.handshake` do. They
+The key exchange is ephemeral and does not authenticate the other end. The proofs of `protocol.wire.framing` do. They
 include the channel binding ``tls-unique`` (RFC 5929), which differs between any two connections. This excludes a man in
 the middle.
 """

@@ -12,13 +12,12 @@ from typing import Any
 
 from torch import Tensor
 
-from ...auto.watchdog import BestModel
+from ...auto.divergence import BestModel
 from ...core.method import Method
 from ...kernels.vector import vectors
 from ...storage.lineage import saved_state
-from ...tensors.model_state import ModelState
+from ...tensors.model_state import ModelState, RunValues, Values, overlaid
 from ...tensors.parcel import Payload
-from ...tensors.values import RunValues, Values, overlaid
 from ...trace import Incident
 from .accounts.lifecycle import MAIN_PATIENCE, End
 from .accounts.minibatches import MAIN

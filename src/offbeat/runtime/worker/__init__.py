@@ -8,13 +8,11 @@ subclass, and `entry.enter` chooses one.
     reports         what it tells the host about its steps, and what the host tells it about the run
     run_notes       small values that the host keeps for all workers
     host_link       its connection to a host
-    joining         how it connects and is admitted
-    ending          how it fetches the run's result after it has left
+    dialing         how it connects and is admitted, and how it fetches the run's result after it has left
     describe        how it describes its model to the host; `gpus` describes its devices
     frozen          its frozen parameters and buffers, which must equal the run's
     fingerprints    how two workers find out whether they have the same data
     ranks           a worker that consists of several processes, under DDP or FSDP
-    lockstep        what all-reduce needs of a script's optimizer
     run_copy        the snapshot that a guest keeps, so that it can take the run over
 
 An *incarnation* is one stay of a worker in the run. If its connection is lost, the worker joins again as a new

@@ -25,7 +25,7 @@ from ...core.method import Message, Method
 from ...core.tree import leaves, rebuild
 from ...errors import Diverged, LinkLost, MessageRejected, RunRefused, UpdateRefused
 from ...kernels.vector import Vector
-from ...tensors.values import Values
+from ...tensors.model_state import Values
 from ...trace import Trace
 from ..net.system import SYSTEM, System
 from ..protocol.accounts.minibatches import TASK, Opening, remedy

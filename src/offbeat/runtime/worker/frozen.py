@@ -23,9 +23,8 @@ from torch.optim.swa_utils import AveragedModel
 from ...kernels.devices import read_even_if_full
 from ...model.layout import local, unwrapped_name
 from ...tensors.description import AVERAGE, STATE_DTYPES, StateAccount, StateEntry, TensorChange
-from ...tensors.digests import digest, digest_and_sum, likeness
 from ...tensors.model_state import shaped
-from ...tensors.tensor_bytes import as_bytes, parts
+from ...tensors.tensor_bytes import as_bytes, digest, digest_and_sum, likeness, parts
 from ..protocol.wire.frames import StateTensor
 from .ranks import RankGroup
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple, SupportsFloat
 
-from ...auto.watchdog import Objective
-from ...tensors.values import Values
+from ...auto.divergence import Objective
+from ...tensors.model_state import Values
 from ..net.system import System
 from ..protocol.accounts.jobs import Role
 from ..protocol.accounts.minibatches import Lease, RunRound

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from ...core.membership import common_part
-from ...storage.outlines import Entries, decode_changes, outline_of
+from ...storage.snapshot import Entries, decode_changes, outline_of
 from ...tensors.description import StateAccount
 from ...tensors.model_state import ModelState
 from ..protocol.wire import frames as f

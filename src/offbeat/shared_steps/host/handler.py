@@ -32,7 +32,7 @@ from ...runtime.protocol.accounts.requests import (
 from ...runtime.protocol.hosting.mode import HostedRun
 from ...runtime.protocol.hosting.sessions import Session, State, is_near
 from ...runtime.protocol.wire import frames as f
-from ...storage.outlines import OLD_COPY
+from ...storage.snapshot import OLD_COPY
 from ...tensors.description import STATE_DTYPES
 from ...tensors.parcel import Payload
 from ..buckets import BucketLayout

@@ -11,9 +11,8 @@ For both roles:
     interface.py      what this package needs of a script
     evaluation.py     divides an evaluation among the workers
     auditing.py       sketches the gradients of an audit, and acts on findings
-    state.py          finds state that each micro-batch changes
-    statistics.py     merges the running statistics of batch norm
-    slicing.py        cuts a micro-batch into parts, and scales their gradients
+    state.py          finds state that each micro-batch changes, and merges the running statistics of batch norm
+    cuts.py           where to cut a step with too few micro-batches, how to cut, and how to weigh the parts
     packing.py        serializes micro-batches
 
 For the main worker:

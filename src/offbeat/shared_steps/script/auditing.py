@@ -1,4 +1,4 @@
-"""What audits need inside a script. `shared_steps.audits` explains the idea.
+"""What audits need inside a script. `shared_steps.auditor` explains the idea.
 
 At every worker, an `AuditProbe` seeds the audited passes and sketches their gradients. At the main worker, the
 `FindingsKeeper` acts on the conclusions, and makes them outlast the process.
@@ -21,7 +21,7 @@ from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Sketches
 from ...runtime.protocol.accounts.notes import FINDINGS, Findings
 from ..auditor import PROOFS, Auditor
 from .interface import Script
-from .statistics import batch_norms
+from .state import batch_norms
 
 NUMBERS = 128
 """A sketch has at least this many, so that a distance is known to about a tenth."""

@@ -9,17 +9,15 @@ from typing import Any, NamedTuple
 
 from ...core.tiles import Bits
 from ...runtime.protocol.accounts.jobs import Audit, AuditResult, Cut
-from ..auditor import ABSORBED, GROSS, PROOFS
-from ..audits import ROUNDING, limit_of
+from ..auditor import ABSORBED, GROSS, PROOFS, ROUNDING, limit_of
 from ..backoff import Backoff
-from ..cuts import GRADIENT, BatchShape, CutPlan, Weighing, Weights, distances_of, plan_cuts, weights_of
 from ..dealer import Dealer
 from ..times import RunningMedian
 from .arrivals import has_compiled
+from .cuts import GRADIENT, BatchShape, CutPlan, Examples, Weighing, Weights, distances_of, plan_cuts, weights_of
 from .interface import Script
 from .micro_batches import StepPart
-from .slicing import Examples
-from .statistics import batch_norms
+from .state import batch_norms
 
 CLEAR_GAIN, LEAST_GAIN = 1.1, 1.05
 """The factor by which cutting must promise to speed a step up: to begin, and to go on."""

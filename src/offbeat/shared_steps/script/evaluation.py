@@ -26,18 +26,17 @@ from torch import Tensor, nn
 from ...core.tiles import Bits
 from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, MOST_PACKED, HelperJob
 from ...runtime.protocol.accounts.minibatches import Lease
-from ..audits import COARSE, ROUNDING
+from ..auditor import COARSE, ROUNDING
 from ..dealer import Dealer
 from ..measures import PACKED_PER_SECOND
 from ..plan import MAIN
 from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
 from .arrivals import has_compiled
+from .cuts import mapped
 from .interface import Script
 from .packing import DTYPES, CannotTravel, Destination, KnownClasses, half_of, pack, unpack
-from .slicing import mapped
-from .state import StateWatch
-from .statistics import batch_norms
+from .state import StateWatch, batch_norms
 
 
 class EvaluationCall(NamedTuple):

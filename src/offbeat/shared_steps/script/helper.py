@@ -21,14 +21,13 @@ from ...runtime.protocol.wire.frames import JobDone
 from ..worker.helping import HelperEngine
 from ..worker.participant import SharingParticipant
 from .arrivals import AfterStep, WeightArrivals
+from .cuts import GradientScale
 from .evaluation import make_calls
 from .interface import JobData, JobDeclined, LoopSettings, Script
 from .job import BackwardWatch, JobOverlap, JobWork
 from .micro_batches import MicroPass, PartHistory, StepLoop, StepPart, in_order, nothing
 from .packing import CannotTravel
-from .slicing import GradientScale
-from .state import StateWatch
-from .statistics import BatchNormMerger
+from .state import BatchNormMerger, StateWatch
 
 STANDSTILL = 10.0
 """Seconds without a step of the run, after which its main worker may be waiting for a helper."""

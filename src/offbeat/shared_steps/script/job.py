@@ -1,7 +1,7 @@
 """Takes a helper through one job: which passes it makes, which of them count, how long they took, and what it reports.
 
 A *pass* here is one forward and backward pass, and not a loop over the data. It *counts* if its gradient goes into the
-job's. The others serve an audit or a measurement, such as the *preludes* that `shared_steps.audits` explains.
+job's. The others serve an audit or a measurement, such as the *preludes* that `shared_steps.auditor` explains.
 
 `JobWork` follows the job. `BackwardWatch` lets the gradient leave during the last backward pass.
 """
@@ -27,10 +27,10 @@ from ..times import INSTANT
 from ..worker.helping import HelperEngine
 from .arrivals import WeightArrivals
 from .auditing import AuditProbe, devices_in, frozen_in, is_steady, seed_streams
+from .cuts import GradientScale
 from .interface import Script
 from .micro_batches import PartHistory, StepPart
-from .slicing import GradientScale
-from .statistics import BatchNormMerger
+from .state import BatchNormMerger
 
 RECENT = 32
 """The micro-batches that show how often a gradient grows."""

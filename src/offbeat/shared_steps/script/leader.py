@@ -13,23 +13,21 @@ from ...errors import LinkLost, MustRestart, RunRefused
 from ...runtime.protocol.accounts.jobs import FIRST_EVALUATION, Cut, HelperJob, JobExtent
 from ...runtime.protocol.accounts.minibatches import Lease
 from ...runtime.protocol.wire import frames as f
-from ..auditor import OF_SCRIPT, Auditor
-from ..audits import DifferenceCause
+from ..auditor import OF_SCRIPT, Auditor, DifferenceCause
 from ..bookkeeping import FAULTS, Ends
 from ..dealer import Add, Compute, Dealer, Wait
 from ..planner import CloseJobs, Deal, DealAhead
 from ..worker.leading import LeaderEngine
 from ..worker.participant import SharingParticipant
 from .auditing import AuditProbe, FindingsKeeper, frozen_in
+from .cuts import GradientScale
 from .cutter import CutStep, Cutter
 from .evaluation import DividedEvaluation, EvaluationJobs
 from .inputs import EarlyJobSender, JobInputs
 from .interface import LoopSettings, OwnStep, Script
 from .micro_batches import MicroPass, PartHistory, StepLoop, StepPart, sizes_of
 from .packing import half_of
-from .slicing import GradientScale
-from .state import StateWatch
-from .statistics import BatchNormMerger
+from .state import BatchNormMerger, StateWatch
 
 STRAY_BACKWARD = "the script or its optimizer computes another gradient after them, perhaps from a part"
 FAILS_AFTER_PART = (

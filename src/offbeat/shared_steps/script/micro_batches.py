@@ -19,7 +19,7 @@ from torch import Tensor
 from ...core.tree import copy_of
 from ...kernels.devices import is_out_of_memory
 from ...runtime.protocol.accounts.jobs import Cut
-from .slicing import Examples
+from .cuts import Examples
 
 BROKEN_OFF = "an exception has ended this shared step, so its gradient is incomplete: go on with the next step"
 OF_PART = "\0{} "

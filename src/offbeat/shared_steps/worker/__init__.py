@@ -3,6 +3,5 @@
 participant.py  gives a worker the engine of the role that the host assigns
 leading.py      the main worker's engine: publishes weight deltas, and collects gradients
 helping.py      a helper's engine: follows the weight deltas, and sends gradients
-engine.py       their base class, and the thread in which both encode and decode
-placement.py    decides whether their copies of the model are on the GPU
+engine.py       their base class, their thread for coding, and whether their copies of the model are on the GPU
 """

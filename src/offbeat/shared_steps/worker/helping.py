@@ -25,8 +25,7 @@ from ...runtime.protocol.wire import frames as f
 from ..messages import BucketPiece, Remainder
 from ..pieces import PackerPair, Tensors
 from ..times import TransitMeter
-from .engine import MirrorEngine, WorkerConnection
-from .placement import Placement
+from .engine import MirrorEngine, Placement, WorkerConnection
 
 TICK = 0.2
 """Seconds between two looks at the connection, while the script waits for its weights."""

@@ -20,8 +20,7 @@ from ...runtime.worker.lease_book import Stage
 from ..messages import BucketPiece, GradientSum
 from ..pieces import PackerPair, Tensors
 from ..times import TransitMeter
-from .engine import MirrorEngine, WorkerConnection
-from .placement import Placement
+from .engine import MirrorEngine, Placement, WorkerConnection
 
 RESERVE = 3
 """The steps for which a worker that leads has minibatches. So it need not wait for the answer to its last weight

@@ -19,10 +19,9 @@ from ...runtime.worker.lease_book import Stage
 from ..host.handler import packers_for
 from ..messages import devices_of
 from ..pieces import Coding, PackerPair
-from .engine import WorkerConnection
+from .engine import Placement, WorkerConnection
 from .helping import HelperEngine
 from .leading import LeaderEngine
-from .placement import Placement
 
 
 class SharingParticipant:

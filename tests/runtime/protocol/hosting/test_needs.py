@@ -8,7 +8,7 @@ import torch
 
 import offbeat as ob
 from offbeat.runtime.protocol.config import RunConfig
-from offbeat.runtime.protocol.hosting.needs import MIN_STAGING, PROCESS, Needs
+from offbeat.runtime.protocol.hosting.admission import MIN_STAGING, PROCESS, Needs
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.events import Effect, Log, Opened, Received, Transmit
 from offbeat.runtime.protocol.wire.framing import DTYPES

@@ -23,16 +23,16 @@ from offbeat.runtime.protocol.hosting.sessions import State
 from offbeat.runtime.protocol.hosting.state_transfers import ATTEMPTS, WINDOW
 from offbeat.runtime.protocol.wire import frames as f
 from offbeat.runtime.protocol.wire.progress import INTERVAL
+from offbeat.runtime.worker.dialing import agree_on_terms
 from offbeat.runtime.worker.frozen import FrozenState
 from offbeat.runtime.worker.host_link import HostLink
-from offbeat.runtime.worker.joining import agree_on_terms
 from offbeat.runtime.worker.ranks import RankGroup
 from offbeat.storage.migrations import unnumbered
 from offbeat.tensors import description as model
 from offbeat.tensors import tensor_bytes
 from offbeat.tensors.description import StateAccount, StateEntry
-from offbeat.tensors.digests import digest_and_sum
 from offbeat.tensors.model_state import ModelState
+from offbeat.tensors.tensor_bytes import digest_and_sum
 from tests.support.host_harness import HostHarness
 from tests.support.hostile import FakeNetwork, corrupted_bytes, frame_bytes
 from tests.support.runs import Processes, ServerThread, make_logger, wait_until

@@ -1,11 +1,9 @@
 """The host's bookkeeping: which workers take part, who holds which minibatch, and when the run is complete.
 
     minibatches.py  the names of passes and minibatches. Read this first.
-    roster.py       what the host knows about each worker
-    pass_table.py   what it knows about each pass over the data
-    leases.py       who holds which minibatch, and how many are used
-    allocation.py   the rules by which workers open passes and get minibatches
-    lead_limit.py   keeps the other workers near the main one while that saves or evaluates
+    pass_table.py   what the host knows about each pass over the data
+    leases.py       what it knows about each worker, who holds which minibatch, and how many are used
+    allocation.py   the rules by which workers open passes and get minibatches, or wait for the main worker
     lifecycle.py    whether the run has begun, and when it is complete
     samples.py      compares the workers' data sets
     seats.py        the machines that have joined by an invitation

@@ -8,9 +8,8 @@ from ...._base.log import printable
 from ....errors import RunRefused
 from ....storage.lineage import CheckpointLineage
 from . import requests as r
-from .allocation import LeaseGranter, PassOpener
+from .allocation import LeadLimit, LeaseGranter, PassOpener
 from .jobs import Role
-from .lead_limit import LeadLimit
 from .leases import Leases
 from .minibatches import MAIN, Opening, PassKey
 from .notes import LACKING, SHARING, TABLE, Notes

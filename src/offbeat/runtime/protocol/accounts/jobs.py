@@ -29,7 +29,7 @@ Sketches = dict[int, list[float]]
 
 
 class Audit(NamedTuple):
-    """The instructions that make a helper's job a part of an audit: see `shared_steps.audits`."""
+    """The instructions that make a helper's job a part of an audit: see `shared_steps.auditor`."""
 
     seed: Annotated[int, Meta(ge=0)]  # from which that of each micro-batch follows
     has_dropout: bool = True  # no seed gives the same masks to unlike devices, or to the parts of a micro-batch

@@ -303,7 +303,7 @@ SENDS_DATA = Note("jobs carry their micro-batches", bool, Writer.MAIN)
 DRAWN_DATA = Note("fingerprints of drawn data", list[Fingerprint], Writer.ANY)
 """See `Replica.steps`."""
 LOADED = Note("loaded by the first process", LoadMarks, Writer.MAIN)
-"""What the main worker's first process had loaded before its first pass: see `guesses.own_progress`."""
+"""What the main worker's first process had loaded before its first pass: see `replica.data.guesses`."""
 
 # optimizers and schedulers
 

@@ -378,7 +378,7 @@ MAX_ORIGINS = 4 * KEPT_ORIGINS
 class Origins:
     """Keeps the *origin* of each pass over shuffled data: the random states from which workers list its order.
 
-    The first origin that a worker offers for a pass counts. To the host it is only a text: see `replica.data.origins`.
+    The first origin that a worker offers for a pass counts. To the host it is only a text: see `replica.data.orders`.
     """
 
     def __init__(self, passes: PassTable) -> None:

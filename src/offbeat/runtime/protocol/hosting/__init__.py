@@ -2,9 +2,8 @@
 
 mode.py                  the interface of a run's mode, and the accounts and connections that all parts share
 sessions.py              the state of each connection, and the frames that are due in each state
-admission.py             whether a process has the run's method and model
+admission.py             whether a process has the run's method and model, and how much memory those need
 join_handler.py          the way from `Hello` to taking part
-needs.py                 how much memory a host or a worker needs
 state_transfers.py       frozen parameters and buffers
 records.py               counts, trace entries and notices; the checks at the end of a run
 calls.py                 relayed connections between peers

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ....auto.pilot import Pilot
+from ....auto.divergence import Pilot
 from ....core.method import ServerMethod
 from ....core.tree import finite
 from ....model.layout import Layout
@@ -24,9 +24,8 @@ from ....tensors.parcel import Payload, block_digests
 from ..accounts.minibatches import MAIN
 from ..wire import frames as f
 from ..wire.events import INFO, Save
-from .admission import Refusal, RestartRefusal
+from .admission import Needs, Refusal, RestartRefusal
 from .mode import HostedRun, HostMode
-from .needs import Needs
 from .sessions import Session, State
 from .state_transfers import StateTransfers
 

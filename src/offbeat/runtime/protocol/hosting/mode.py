@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 
 from ...._base.formats import Corrupt
-from ....auto.pilot import Change
+from ....auto.divergence import Change
 from ....core.method import Message
-from ....storage.outlines import Entries, encode_changes, entries_of
+from ....storage.snapshot import Entries, encode_changes, entries_of
 from ....tensors.model_state import ModelState
 from ....tensors.parcel import Payload
 from ....trace import Notice

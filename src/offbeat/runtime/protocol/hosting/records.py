@@ -14,8 +14,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from ...._base.log import printable, without_secrets
-from ....auto.pilot import Pilot
-from ....auto.watchdog import BestModel, Vitals
+from ....auto.divergence import BestModel, Pilot, Vitals
 from ....core.units import Minibatches, Steps, Usage
 from ....trace import Event as Gradient
 from ....trace import Incident, Load, Note, Notice, Traffic

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ...._base.formats import Corrupt
 from ....tensors.description import TensorChange
-from ....tensors.digests import Digest
+from ....tensors.tensor_bytes import Digest
 from ..config import RunConfig
 from ..wire import frames as f
 from ..wire.events import Link
@@ -130,7 +130,7 @@ class Session:
     first_step: int = 0  # the worker's gradients when its process first joined
     joins: int = 1  # how many incarnations the worker has had, with this one
     failures: int = 0  # minibatches that have failed at it since its last used one, minus those that have failed twice
-    outline: dict[tuple[str, ...], Any] = field(default_factory=dict)  # the `outlines.Entries` that it has
+    outline: dict[tuple[str, ...], Any] = field(default_factory=dict)  # the `snapshot.Entries` that it has
     outlined_at: float = -math.inf  # when it got them
     report: f.Progress | None = None  # belongs to the next frame
     warning: str = ""  # for the worker's log, sent when it next opens a pass

@@ -21,9 +21,8 @@ from torch import Tensor
 
 from ...._base.formats import Corrupt
 from ....tensors.description import StateAccount
-from ....tensors.digests import Digest
 from ....tensors.model_state import Changed, Vault
-from ....tensors.tensor_bytes import offsets, part_size, parts
+from ....tensors.tensor_bytes import Digest, offsets, part_size, parts
 from ..wire import frames as f
 from ..wire.events import INFO, Save
 from ..wire.progress import TransferProgress

@@ -281,9 +281,9 @@ class Progress(Frame, tag=10):
     absent: Annotated[list[tuple[Count, Count]], LATEST] = []
     """With ``settings``: the parameters that have no gradient, as `core.server_optimizer.Spans`."""
     vitals: Annotated[dict[Count, tuple[float, float]], BY_GRADIENT] = {}
-    """For some gradients, by index: the size of the weights and that of the gradient. See `auto.watchdog.Vitals`."""
+    """For some gradients, by index: the size of the weights and that of the gradient. See `auto.divergence.Vitals`."""
     objective: Literal["fixed", "moving", "unknown"] = "fixed"
-    """What the losses mean: see `auto.watchdog.Objective`."""
+    """What the losses mean: see `auto.divergence.Objective`."""
     work: list[tuple[float, float]] = []
     """The tokens and the floating-point operations of some minibatches, if a Trainer counts them."""
     used: list[Lease] = []
@@ -857,7 +857,7 @@ class Outline(Frame, tag=62):
     """Host to a worker that keeps a copy of the run, before a `Reply` or `Proceed`: a snapshot without its vectors."""
 
     data: bytes
-    """The entries that differ from those of the last one on this connection: see `outlines`."""
+    """The entries that differ from those of the last one on this connection: see `storage.snapshot`."""
     version: Count | None = None
     """The `ServerMethod.held` version of the model that belongs to it; None: the worker's own model is near enough."""
 

@@ -23,21 +23,21 @@ import math
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...core.gossip import AveragingGossipMethod
-from ...core.loops import messages
-from ...core.membership import Membership, RoundMembership, membership
-from ...core.periodic import PeriodicMethod, RoundClock, round_clock
-from ...core.topology import Members
-from ...runtime.protocol.fields import Endpoint
-from ...runtime.protocol.hosting.admission import Refusal
-from ...runtime.protocol.hosting.mode import HostedRun, HostMode
-from ...runtime.protocol.hosting.sessions import Session, State
-from ...runtime.protocol.wire import frames as f
-from ...runtime.protocol.wire.events import Save
-from ...runtime.protocol.wire.form import Common, payload_size
-from ...runtime.protocol.wire.frames import PeerInfo
-from ...tensors.parcel import Payload
-from ...trace import Incident, Operations
+from ..core.gossip import AveragingGossipMethod
+from ..core.loops import messages
+from ..core.membership import Membership, RoundMembership, membership
+from ..core.periodic import PeriodicMethod, RoundClock, round_clock
+from ..core.topology import Members
+from ..runtime.protocol.fields import Endpoint
+from ..runtime.protocol.hosting.admission import Refusal
+from ..runtime.protocol.hosting.mode import HostedRun, HostMode
+from ..runtime.protocol.hosting.sessions import Session, State
+from ..runtime.protocol.wire import frames as f
+from ..runtime.protocol.wire.events import Save
+from ..runtime.protocol.wire.form import Common, payload_size
+from ..runtime.protocol.wire.frames import PeerInfo
+from ..tensors.parcel import Payload
+from ..trace import Incident, Operations
 from .peer_models import CoordinatorModel
 
 Turn = tuple[int, int]

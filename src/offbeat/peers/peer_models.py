@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ...core.membership import common_part
-from ...core.method import Method
-from ...core.periodic import PeriodicMethod
-from ...core.tree import finite
-from ...kernels.vector import Vector, in_blocks, vectors
-from ...runtime.protocol.hosting.admission import NotFiniteRefusal
-from ...runtime.protocol.hosting.mode import HostedRun, HostModel
-from ...runtime.protocol.hosting.sessions import Session, State
-from ...runtime.protocol.wire import frames as f
-from ...runtime.protocol.wire.events import Store
-from ...runtime.protocol.wire.form import Common
+from ..core.membership import common_part
+from ..core.method import Method
+from ..core.periodic import PeriodicMethod
+from ..core.tree import finite
+from ..kernels.vector import Vector, in_blocks, vectors
+from ..runtime.protocol.hosting.admission import NotFiniteRefusal
+from ..runtime.protocol.hosting.mode import HostedRun, HostModel
+from ..runtime.protocol.hosting.sessions import Session, State
+from ..runtime.protocol.wire import frames as f
+from ..runtime.protocol.wire.events import Store
+from ..runtime.protocol.wire.form import Common
 
 
 class CoordinatorModel(HostModel):

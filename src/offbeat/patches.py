@@ -1,7 +1,10 @@
-"""The two ways in which offbeat changes other libraries.
+"""The one place through which offbeat changes the behaviour of other libraries.
 
-`replace` monkey-patches attributes for the whole process. It accepts only patches from the table `PATCHES`, which the
-manual lists too. `extend` overrides methods of a single object, such as a script's trainer, and is to be preferred.
+Any such change can break when a library changes. So each checks its target, and tells the user if that is missing.
+
+There are two ways. `replace` monkey-patches attributes for the whole process. It accepts only patches from the table
+`PATCHES`, which the manual lists too. `extend` overrides methods of a single object, such as a script's trainer, and is
+to be preferred.
 """
 
 import pkgutil
@@ -9,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from .._base.log import WORKER, show_by_default
+from ._base.log import WORKER, show_by_default
 
 
 class Patch(NamedTuple):
