@@ -354,7 +354,8 @@ def test_names_and_numbers_on_the_protocol_page_are_those_of_the_code() -> None:
         "reception": reception,
         "supervisor": supervisor,
     }
-    for package in (import_module("offbeat.peers"), protocol, io):
+    packages = [import_module(f"offbeat.{name}") for name in ("parameter_server", "storage", "tensors", "peers")]
+    for package in (*packages, protocol, io):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             modules[module.name.rpartition(".")[2]] = import_module(module.name)
     modules["roles"] = roles
