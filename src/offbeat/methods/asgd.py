@@ -119,6 +119,8 @@ class MultiASGD(Master):
 
 
 class LWPState(NamedTuple):
+    """The server's state for linear weight prediction, beside the model."""
+
     v: Tensor  # momentum [d]
     workers: Tensor  # workers present, 0-dim
 
@@ -218,12 +220,16 @@ class AsyncAdam(Master):
 
 
 class DownpourWorker(NamedTuple):
+    """A Downpour worker's own model, and the steps that it has yet to send."""
+
     x: Tensor  # local parameters [d]
     a: Tensor  # sum of the steps since the last exchange [d]
     step: Tensor  # step of the whole run: the server's at the last exchange plus own steps since, 0-dim
 
 
 class DownpourState(NamedTuple):
+    """The state of Downpour's server."""
+
     x: Tensor  # the server's model (theta) [d]
     step: Tensor  # gradients applied so far, 0-dim
 

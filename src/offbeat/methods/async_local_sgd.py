@@ -26,6 +26,8 @@ from ..core.values import ByWorkers, require, require_count, require_kind
 
 
 class LocalWorker(NamedTuple):
+    """The state of a worker that takes local steps between its visits to the server."""
+
     start: Tensor  # parameters last received [d]
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
@@ -33,6 +35,8 @@ class LocalWorker(NamedTuple):
 
 
 class AsyncOuterState(NamedTuple):
+    """The server's state in asynchronous local SGD: the model and its outer optimizer."""
+
     x: Tensor  # the server's model (theta) [d]
     step: Tensor  # gradients taken by all workers so far, 0-dim
     visits: Tensor  # pseudo-gradients applied so far (t), 0-dim
@@ -42,6 +46,8 @@ class AsyncOuterState(NamedTuple):
 
 
 class WorkerPace(NamedTuple):
+    """What the server keeps for one worker, to give it as many local steps as suit its speed."""
+
     steps: Tensor  # local steps that the worker was last asked to take, 0-dim
     lead: Tensor  # `AsyncOuterState.lead` at that time, 0-dim
     taken: Tensor  # gradients of this worker; older visits count a fifth less each, 0-dim

@@ -16,6 +16,8 @@ from ..core.values import require
 
 
 class BMUFState(NamedTuple):
+    """The outer state of BMUF, which is the same at all workers."""
+
     x: Tensor  # where the block began (G) [d]
     s: Tensor  # block momentum, in units of a step (S) [d]
 

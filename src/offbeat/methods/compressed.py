@@ -124,6 +124,8 @@ class Largest(Codec):
 
 
 class CompressedWorker(NamedTuple):
+    """A worker's state under `Compressed`: that of the inner method, and the residual of error feedback."""
+
     state: Any  # the inner method's state
     error: Tensor  # error of the messages so far, to be sent with later ones (e) [d]; a rank keeps only its share
     sent: Tensor  # messages so far, 0-dim
@@ -148,6 +150,8 @@ class Recipient(NamedTuple):
 
 
 class CompressedState(NamedTuple):
+    """The server's state under `Compressed`: that of the inner method, and what decoding needs."""
+
     state: Any  # the inner method's state
     zero: Tensor  # 0 in the model's dtype, 0-dim
     size: Tensor  # parameters of the model (d), 0-dim

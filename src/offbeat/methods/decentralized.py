@@ -90,6 +90,8 @@ PushSumMessage = tuple[Tensor, Tensor]
 
 
 class PushSumState(NamedTuple):
+    """A peer's state in push-sum gossip. Its model is ``x / weight``."""
+
     x: Tensor  # numerator (x_i) [d]
     weight: Tensor  # push-sum weight (w_i), 0-dim
     rule: Any  # the rule's own state

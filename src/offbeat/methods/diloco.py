@@ -29,6 +29,8 @@ from .streaming_diloco import Fragment, LearnerState, StreamingDiLoCo, Synchroni
 
 
 class OuterState(NamedTuple):
+    """The outer state of DiLoCo, which is the same at all workers."""
+
     x: Tensor  # where the period began (theta) [d]
     sgd: SGDState  # the outer optimizer's state
 
@@ -121,6 +123,8 @@ def _spread(values: Tensor, offers: Offers) -> Tensor:
 
 
 class RevisableFragment(NamedTuple):
+    """The server's state for one fragment, with enough history to repeat its last outer step with a late update."""
+
     x: Tensor  # parameters after the last outer step [d / P]
     sgd: SGDState  # the outer optimizer's state after it
     before: Fragment  # the state before the last outer step, or before the next one, with that step's updates

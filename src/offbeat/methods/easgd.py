@@ -18,6 +18,8 @@ from ..core.values import require, require_count, require_kind, require_nonnegat
 
 
 class ElasticWorker(NamedTuple):
+    """A worker's state in elastic averaging."""
+
     x: Tensor  # parameters (x_i) [d]
     v: Tensor  # velocity, including the learning rate (v_i) [d]
     before: Tensor  # parameters before the last local step [d]
@@ -25,6 +27,8 @@ class ElasticWorker(NamedTuple):
 
 
 class CentreState(NamedTuple):
+    """The server's state in elastic averaging: the centre towards which all workers are pulled."""
+
     x: Tensor  # centre (x~) [d]
     step: Tensor  # gradients taken by all workers so far, 0-dim
     workers: Tensor  # workers present (p), 0-dim

@@ -17,6 +17,8 @@ WeightedModel = tuple[Tensor, Tensor]
 
 
 class GoSGDState(NamedTuple):
+    """A peer's state in GoSGD: its model, and the weight with which that enters a merge."""
+
     x: Tensor  # model (x_i) [d]
     weight: Tensor  # gossip weight (w_i), 0-dim
     rule: Any  # the rule's own state

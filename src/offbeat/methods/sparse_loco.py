@@ -236,6 +236,8 @@ class SenderMean(Merge):
 
 
 class SparseLearner(NamedTuple):
+    """A worker's state in SparseLoCo."""
+
     start: Tensor  # the server's model as last received (theta) [d]
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
@@ -258,6 +260,8 @@ class MoveLog(NamedTuple):
 
 
 class SparseServer(NamedTuple):
+    """The server's state in SparseLoCo: the model, the recent updates, and the present round."""
+
     x: Tensor  # parameters (theta) [d]
     log: MoveLog
     version: Tensor  # rounds that are merged, and so the number of the present one, 0-dim
@@ -270,6 +274,8 @@ class SparseServer(NamedTuple):
 
 
 class LogReader(NamedTuple):
+    """What SparseLoCo's server keeps for one worker, to know which updates that worker lacks."""
+
     version: Tensor  # rounds that the worker has received, 0-dim
     round: Tensor  # the round of its last message; -1: it has sent none, 0-dim
     serial: Tensor  # messages of all workers before that one, 0-dim

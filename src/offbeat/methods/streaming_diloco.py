@@ -45,6 +45,8 @@ AT_END = 2 * NEVER
 
 
 class Learner(NamedTuple):
+    """A worker's state in Streaming DiLoCo."""
+
     start: Tensor  # parameters as last received [d]; a rank keeps only its share
     x: Tensor  # local parameters [d]
     rule: Any  # the inner rule's own state
@@ -54,12 +56,16 @@ class Learner(NamedTuple):
 
 
 class Fragment(NamedTuple):
+    """The server's state for one of the P fragments of the model."""
+
     x: Tensor  # parameters [d / P]
     sgd: SGDState  # the outer optimizer's state
     offers: Offers
 
 
 class Synchronizer(NamedTuple):
+    """The server's state in Streaming DiLoCo: all fragments, and when each is merged."""
+
     parts: tuple[Any, ...]  # a `Fragment` for each, or what a subclass keeps
     offers: Tensor  # present workers that wait for the merge of each fragment [P]
     merges: Tensor  # merges of each fragment so far [P]
@@ -72,6 +78,8 @@ class Synchronizer(NamedTuple):
 
 
 class LearnerState(NamedTuple):
+    """What the server of Streaming DiLoCo keeps for one worker."""
+
     sent: Tensor  # the fragment of its last message, 0-dim
     waits: Tensor  # 1 until the fragment that it last sent is merged, then 0, 0-dim
     merges: Tensor  # merges of each fragment when the worker last received it [P]

@@ -23,6 +23,8 @@ from ..core.values import require, require_count, require_kind
 
 
 class AllReduceState(NamedTuple):
+    """A worker's state in synchronous SGD by all-reduce."""
+
     x: Tensor  # parameters, the same at all workers [d]
     rule: Any  # the rule's own state, the same at all workers
     g: Tensor  # this worker's own gradient, until it is averaged [d]
@@ -63,6 +65,8 @@ class AllReduce(RuleMethod, PeriodicMethod):
 
 
 class SynchronousState(NamedTuple):
+    """The state of a server that waits for enough gradients before it takes a step."""
+
     x: Tensor  # parameters [d]
     rule: Any  # the rule's own state; its step is the number of the round
     sum: Tensor  # sum of the gradients of this round [d]
@@ -72,6 +76,8 @@ class SynchronousState(NamedTuple):
 
 
 class SynchronousWorkerState(NamedTuple):
+    """What the server of `BackupWorkers` keeps for one worker, to recognize a late gradient."""
+
     sent: Tensor  # the round whose parameters the worker was last sent, 0-dim
     until: Tensor  # the round that must end before it gets new ones, 0-dim
 

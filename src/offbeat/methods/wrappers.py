@@ -53,12 +53,16 @@ LAGS = 4
 
 
 class RingState(NamedTuple):
+    """The server's state under `Ringmaster`."""
+
     state: Any  # the inner method's shared state
     accepted: Tensor  # messages applied so far, 0-dim
     workers: Tensor  # workers present, 0-dim
 
 
 class RingWorkerState(NamedTuple):
+    """What the server of `Ringmaster` keeps for one worker, to know the lag of its next message."""
+
     own: Any  # what the inner method keeps for the worker
     at: Tensor  # `RingState.accepted` when the worker was last sent parameters, 0-dim
 
@@ -129,6 +133,8 @@ class Ringmaster(MethodWrapper):
 
 
 class OverlapWorker(NamedTuple):
+    """A worker's state under `Overlap`, which uses each reply one exchange later."""
+
     state: Any  # the inner method's state, with the point of the next gradient
     reply: Any  # the last reply, which the next pull hands to the inner method
 
@@ -177,6 +183,8 @@ class Overlap(MethodWrapper):
 
 
 class RoundedState(NamedTuple):
+    """The server's state under `Rounded`."""
+
     state: Any  # the inner method's state
     zero: Tensor  # 0 in the model's dtype, 0-dim
 

@@ -54,6 +54,8 @@ class Machines:
 
 
 class _Job(NamedTuple):
+    """A computation that runs on a `Machine`, and the call that follows its end."""
+
     end: float  # the `Machine.progress` at which it is done
     serial: int
     threads: float
