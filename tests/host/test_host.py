@@ -738,3 +738,13 @@ def test_a_host_speaks_of_an_evaluation_only_if_the_run_has_a_task(serve: Serve,
     (connect_worker(place, PROBLEM) if has_task else ob.Replica(torch.nn.Linear(1, 1), rendezvous=place)).leave(True)
     runs[0].join()
     assert seen & {"evaluating the model", "finishing"} == {ending}
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_run_that_is_resumed_before_its_first_snapshot_expects_its_workers_back(serve, tmp_path, has_begun):
+    (tmp_path / "run").mkdir()
+    if has_begun:
+        (tmp_path / "run" / "trace.jsonl").touch()
+    run = serve(RunConfig(workers=2, has_invitation=True), resume=True)
+    assert not run.resumed
+    assert run.server.state.lifecycle.returning == ({0, 1} if has_begun else set())

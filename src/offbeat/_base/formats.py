@@ -15,7 +15,7 @@ CHECKPOINT = "offbeat checkpoint 3"
 """The main worker's state at one step of a run with shared steps."""
 WORKER = "offbeat worker 1"
 """The files in which a worker keeps its optimizer's state and its moving average."""
-PROTOCOL = "offbeat protocol 14"
+PROTOCOL = "offbeat protocol 15"
 
 
 class OtherVersion(ValueError):

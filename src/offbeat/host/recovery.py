@@ -143,7 +143,9 @@ class Recovery:
         archive, trace = self._archive, self._archive.folder / "trace.jsonl"
         found = archive.newest(self._require_fit, self._builder.parse)
         if found is None:
-            self._state.run.resumed = trace.exists()  # then all its gradients are lost
+            if trace.exists():  # the run has begun: all its gradients are lost, and its workers may come back
+                self._state.run.resumed = True
+                self._state.lifecycle.stranded = self._state.lifecycle.launched_with_guests
             return False
         path, saved = found
         del found  # going back to a checkpoint frees the snapshot's model
