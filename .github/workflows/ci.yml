@@ -80,7 +80,7 @@ jobs:
       # real runs
       - run: python -m pytest tests/base tests/runtime/net/test_stream.py tests/system/test_every_system.py -m "not matrix"
       - if: matrix.os == 'macos-latest'
-        run: python -m pytest tests/runtime/net/test_tls.py tests/runtime/io/test_strangers.py
+        run: python -m pytest tests/runtime/net/test_tls.py tests/runtime/net/test_strangers.py
       - if: matrix.os == 'macos-latest'  # steps on MPS, with the torch that a user gets
         run: |
           python -m pip install --upgrade torch

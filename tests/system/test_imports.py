@@ -41,7 +41,7 @@ RUNS = {
     "automatic": (PLAIN, [], set()),
     "auto by name": (PLAIN, ["--method", "auto"], set()),
     "trainer": (TRAINER, ["--trainer"], set()),
-    "named": (PLAIN, ["--method", "slowmo(SGP(), period=2)"], {"slowmo", "sgp"}),
+    "named": (PLAIN, ["--method", "slowmo(SGP(), period=2)"], {"slowmo", "decentralized"}),
 }
 
 

@@ -954,7 +954,7 @@ def test_wikitext2_has_its_published_content():
     assert 0 < int((corpus.test == 1).sum()) < 20_000
     path = data.folder() / "wikitext-2" / "wiki.valid.tokens"
     if path.is_file():
-        lines = language._lines(data.File(str(path), path.read_bytes(), ""))
+        lines = data.File(str(path), path.read_bytes(), "").lines()
         assert sum(len(line.split()) + 1 for line in lines) == 217_646
     task = WikiText2()
     x = task.x0()
