@@ -1,6 +1,7 @@
 """Plays a range of seeded schedules on all cores, for the commands of `disaster` and `home`."""
 
 import gc
+import multiprocessing
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -28,5 +29,6 @@ def play_all(play: Callable[[int], list[str]], seeds: range, chunk: int, faults:
 def _results(play: Callable[[int], list[str]], seeds: range, chunk: int) -> Iterator[tuple[int, list[str]]]:
     size = PER_PROCESS * cpus()
     for some in (seeds[first : first + size] for first in range(0, len(seeds), size)):
-        with ProcessPoolExecutor(cpus()) as pool:
+        # a process that is not forked cannot import a function of a package's `__main__`
+        with ProcessPoolExecutor(cpus(), multiprocessing.get_context("fork")) as pool:
             yield from zip(some, pool.map(play, some, chunksize=chunk), strict=True)

@@ -3,8 +3,12 @@
 A test that fails names the seeds of its schedules. ``python -m tests.system.home SEED`` repeats one.
 """
 
+import subprocess
+import sys
+
 import pytest
 
+from tests import ROOT
 from tests.support.cases import matrix_except_every
 from tests.system.home.regressions import REGRESSIONS
 from tests.system.home.schedule import Schedule, play, playing
@@ -81,3 +85,9 @@ def test_a_schedule_is_repeated_bit_for_bit():
             assert played.run()
             diaries.append((played.home.diary.gradients, played.world.now))
     assert diaries[0] == diaries[1]
+
+
+def test_the_command_plays_a_range_of_schedules():
+    command = [sys.executable, "-m", "tests.system.home", "0", "1"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
+    assert "1 schedules, 0 with differences" in done.stdout, done.stderr
