@@ -92,7 +92,7 @@ bench: install
 	$(BIN)/python -m benchmarks
 
 # Measures the tables of docs/performance.md again.
-PUBLISHED := median pairs cuts ddp straggler ahead whole_steps shared_cost checkpoint codings kernels
+PUBLISHED := median pairs cuts ddp straggler ahead whole_steps shared_cost checkpoint codings kernels commands
 performance: install
 	$(BIN)/python -m benchmarks $(PUBLISHED)
 	$(BIN)/python -m benchmarks.support.page $(PUBLISHED)
