@@ -57,8 +57,12 @@ class StateBuilder:
     ) -> None:
         self.parse, self._system, self._archive, self._weights, self._name_of = parse, system, archive, weights, name_of
 
-    def build(self, config: RunConfig, source: Restoration | None = None) -> tuple[HostState, list[Effect]]:
+    def build(
+        self, config: RunConfig, source: Restoration | None = None, resumed: bool = False
+    ) -> tuple[HostState, list[Effect]]:
         """Make the state of a new run, or of one that continues from a ``source``.
+
+        A run without a source is ``resumed`` if an earlier process has hosted it, but has left no snapshot.
 
         Returns:
             The state, and the effects to carry out once it is in use.
@@ -67,7 +71,7 @@ class StateBuilder:
             ValueError: The source is of another run, or needs more memory than the host has.
         """
         incarnation_base = int(1000 * self._system.time_of_day())
-        state = HostState(config, self.parse, mode_for, self._system.now(), incarnation_base)
+        state = HostState(config, self.parse, mode_for, self._system.now(), incarnation_base, resumed)
         state.dispatcher.name_of = self._name_of
         state.transfers.vault = self._archive.vault
         state.joining.weights = None if self._weights is None else self._weights.vector
@@ -144,8 +148,7 @@ class Recovery:
         found = archive.newest(self._require_fit, self._builder.parse)
         if found is None:
             if trace.exists():  # the run has begun: all its gradients are lost, and its workers may come back
-                self._state.run.resumed = True
-                self._state.lifecycle.stranded = self._state.lifecycle.launched_with_guests
+                self._actor.protocol, _ = self._builder.build(self._state.config, resumed=True)
             return False
         path, saved = found
         del found  # going back to a checkpoint frees the snapshot's model
