@@ -90,7 +90,7 @@ class Case(NamedTuple):
 TWO, FOUR = (1.0,) * 2, (1.0,) * 4
 GAINS = {
     "two": Case("two equal PCs", TWO),
-    "varying": Case("two PCs whose speeds halve in spells", TWO, slowed=0.5),
+    "varying": Case("two PCs whose speeds halve at times", TWO, slowed=0.5),
     "uneven": Case("two PCs, one 0.4 times as fast", (1.0, 0.4)),
     "four": Case("four equal PCs", FOUR),
     "wifi": Case("two equal PCs, Wi-Fi of 300 Mbit/s that fades", TWO, megabits=300.0, link=links.wifi),

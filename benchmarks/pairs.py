@@ -31,7 +31,7 @@ from .support.jobs import JOBS
 from .support.measure import Row
 from .support.record import RESULTS, Record, present_origin
 
-LOADS = {"none": "", "guest": ", the second PC is busy", "spells": ", both PCs are busy in spells"}
+LOADS = {"none": "", "guest": ", the second PC is busy", "spells": ", both PCs are busy at times"}
 PAIRS = 3
 OURS, THEIRS, REPORTED, AHEAD = "offbeat's speed", "torchrun's speed", "offbeat's reported speed", "steps ahead"
 ENCODER = Contest("encoder-8", 48, 1000.0, evaluates=False)

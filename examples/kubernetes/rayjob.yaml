@@ -1,7 +1,7 @@
 # A run as a RayJob of KubeRay. The cluster grows to 8 pods if there is room, and each new pod's worker joins the run.
 # All pods mount the volume claim offbeat-shared, which must exist with the access mode ReadWriteMany.
 #
-#   docker build --build-arg EXTRAS=ray -t offbeat:0.12.0 .
+#   docker build --build-arg EXTRAS=ray -t offbeat:0.13.0 .
 #   kubectl apply -f rayjob.yaml
 apiVersion: ray.io/v1
 kind: RayJob
@@ -20,7 +20,7 @@ spec:
           volumes: &volumes [{ name: shared, persistentVolumeClaim: { claimName: offbeat-shared } }]
           containers:
             - name: head
-              image: offbeat:0.12.0
+              image: offbeat:0.13.0
               resources: { limits: { cpu: "2", memory: 8Gi } }
               volumeMounts: &mounts [{ name: shared, mountPath: /shared }]
     workerGroupSpecs:
@@ -35,6 +35,6 @@ spec:
             volumes: *volumes
             containers:
               - name: worker
-                image: offbeat:0.12.0
+                image: offbeat:0.13.0
                 resources: { limits: { cpu: "4", memory: 16Gi, nvidia.com/gpu: "1" } }
                 volumeMounts: *mounts

@@ -30,7 +30,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000 }
       containers:
         - name: server
-          image: offbeat:0.12.0
+          image: offbeat:0.13.0
           args: [offbeat, server, --host, 0.0.0.0, --port, "5000", --workers, "4", --reopen, --keep-serving, --out, /run/offbeat]
           env:
             - { name: OFFBEAT_TOKEN, valueFrom: { secretKeyRef: { name: offbeat-token, key: token } } }
@@ -59,7 +59,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 1000 }
       containers:
         - name: worker
-          image: offbeat:0.12.0 # must contain your script, unless it is on a volume
+          image: offbeat:0.13.0 # must contain your script, unless it is on a volume
           args: [python, train.py]
           env:
             - { name: OFFBEAT_SERVER, value: "offbeat-server:5000" }

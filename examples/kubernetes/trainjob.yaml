@@ -10,7 +10,7 @@ metadata: { name: offbeat }
 spec:
   runtimeRef: { name: torch-distributed }
   trainer:
-    image: offbeat:0.12.0 # must contain your script
+    image: offbeat:0.13.0 # must contain your script
     command: [tini, --, python, train.py]
     numNodes: 3
     numProcPerNode: 1

@@ -13,7 +13,7 @@ import lazy_loader
 from . import methods
 from ._base.last_words import leave_last_words
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 atexit.register(leave_last_words)
 

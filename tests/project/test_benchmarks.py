@@ -305,10 +305,10 @@ def test_cells_of_the_median_job_are_merged_and_keep_their_origins(tmp_path, mon
     ahead = median_result(3, 3, 1)._replace(early=0.9)
     _, table = store("C", ["two"], {"ddp-4": Failed("no link"), "default": ahead})
     assert "| two equal PCs | - | **1.50** (4.0 bits) | - | **2.00** (4.0 bits, 90 % ahead) |" in table
-    assert "in spells | - | **1.50** (4.0 bits) | - | **1.00** (4.0 bits, 0 % ahead) |" in table
+    assert "at times | - | **1.50** (4.0 bits) | - | **1.00** (4.0 bits, 0 % ahead) |" in table
     assert table.splitlines()[-3:] == [
         "- alone, DDP with 4 bits: 40 timed steps on A.",
-        "- default (two PCs whose speeds halve in spells): 40 timed steps on B.",
+        "- default (two PCs whose speeds halve at times): 40 timed steps on B.",
         "- default (two equal PCs): 40 timed steps on C.",
     ]
 
