@@ -12,6 +12,7 @@ from torch import nn
 
 import offbeat as ob
 from offbeat._base.formats import Corrupt
+from offbeat.host.recovery import _resumption
 from offbeat.run_folder.copy_writer import CopyWriter
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.hosting.save_schedule import COPY_INTERVAL, RETRY_PAUSE
@@ -70,6 +71,13 @@ def test_the_file_of_a_copy_is_as_old_as_its_model(tmp_path: Path) -> None:
     copy = SimpleNamespace(moment=moment, state=None, is_cut_off=True)
     CopyWriter(copy, tmp_path, lambda: False, make_logger()).write_if_due(time.perf_counter())
     assert snapshot.list_snapshots(tmp_path / "snapshots")[0].stat().st_mtime <= time.time() - 3599
+
+
+def test_a_takeover_from_a_copy_without_steps_does_not_claim_that_none_are_lost(tmp_path: Path) -> None:
+    state = SimpleNamespace(gradients=0, leases=SimpleNamespace(passes=()))
+    text = _resumption(state, tmp_path, {"trace": 0, "seconds": 0.0}, 0, 0.0)
+    assert "any later minibatches are repeated" in text
+    assert "lost since then" not in text
 
 
 class Script:

@@ -298,12 +298,11 @@ class Recovery:
 def _resumption(state: HostState, path: Path, saved: dict[str, Any], lost: int, seconds: float) -> str:
     """What to tell of a run that continues from a snapshot. The trace had ``lost`` more steps, until ``seconds``."""
     text = f"resumed from {path.name} at {state.gradients:,} steps; "
-    if not is_copy(saved) or not state.gradients:
-        text += f"lost since then: {lost:,} steps, {max(0.0, seconds - saved['seconds']):.1f} s"
-        if lost:
-            text += ", which are repeated"
-    else:
+    if is_copy(saved):  # it cannot know how far the run has come
         text += "that is a guest's copy of the run: any later minibatches are repeated, and the trace begins here"
+    else:
+        text += f"lost since then: {lost:,} steps, {max(0.0, seconds - saved['seconds']):.1f} s"
+        text += ", which are repeated" if lost else ""
     text += time.strftime(". It was saved %a %H:%M:%S", time.localtime(path.stat().st_mtime))
     if any(key.is_in_epoch for key in state.leases.passes):
         text += f", in epoch {state.leases.passes.epoch()}"

@@ -136,7 +136,7 @@ class WholeSteps:
         reply = self._run.records.respond(session, frame)
         if isinstance(frame.request, AskStandby):
             self.replies.send_elapsed()
-            reply.answer.bulletin.waits = self.standby.decide(session)
+            reply.answer.bulletin.waits = self.standby.decide(session, frame.request.is_idle)
         return reply
 
 
@@ -206,10 +206,11 @@ class StandbyDesk:
         visits = self._run.sessions[worker].visits if worker in self._run.sessions else 0
         return visits == 0 or (visits == 1 and worker in self._model.started.waiting)
 
-    def decide(self, session: WorkerSession) -> bool:
+    def decide(self, session: WorkerSession, is_idle: bool) -> bool:
         """Return whether a worker that asks is to stand by, and announce a change.
 
-        It goes on when the others have finished its pass, so that its script keeps up with theirs.
+        It goes on when the others have finished its pass, so that its script keeps up with theirs. One that
+        ``is_idle`` also goes on for a step when its copy of the run is old, since it then fetches the model.
         """
         run, server, worker = self._run, self._model.started, session.worker
         reasons = {other: self._model.method.standby(server.state, own) for other, own in server.own.items()}
@@ -218,7 +219,7 @@ class StandbyDesk:
             self.announced.discard(worker)
             run.records.log(f"worker {worker} takes part again", INFO)
         others = [other for other, each in reasons.items() if each is None]
-        needs_model = session.keeps_copy and run.now > session.outlined_at + OLD_COPY
+        needs_model = is_idle and session.keeps_copy and run.now > session.outlined_at + OLD_COPY
         if reason is None or needs_model or run.leases.shares_steps or not run.leases.is_left_to(others, worker):
             return False
         session.last_active = run.seconds

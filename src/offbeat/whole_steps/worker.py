@@ -117,7 +117,8 @@ class Rounds(Engine):
             self.hand_in()
             worker.book.advance(Stage.SENT, Stage.COMMITTED)
             worker.book.void()
-            worker.patiently(lambda: Noted() if worker.conduct.is_stopped() else worker.ask_now(AskStandby()))
+            again = AskStandby(is_idle=True)
+            worker.patiently(lambda: Noted() if worker.conduct.is_stopped() else worker.ask_now(again))
         except LinkLost as lost:
             worker.rejoin(lost)
         else:

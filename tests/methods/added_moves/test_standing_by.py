@@ -11,6 +11,7 @@ from offbeat.core import compression
 from offbeat.methods.added_moves import messages, timetable
 from offbeat.methods.added_moves.fleet import Fleet
 from offbeat.runtime.protocol.config import RunConfig
+from offbeat.runtime.worker.run_copy import RunCopy
 from offbeat.simulator.replay import replay
 from tests.support.census import use_small_blocks
 from tests.support.runs import connect_worker
@@ -160,6 +161,23 @@ def test_it_takes_over_while_the_other_worker_hangs(run, monkeypatch):
     together(run, lambda: train(main, hang), lambda: train(guest))
     assert has_hung
     assert is_whole(torch.load(run.folder / "model.pt")["w"])
+
+
+@pytest.mark.parametrize("old_copy", [0.001, 0.5, 1000.0], ids=["within a round", "after some rounds", "never"])
+def test_it_fetches_the_model_when_its_copy_of_the_run_is_old(run, tmp_path, monkeypatch, old_copy):
+    copy, copied = RunCopy(), set()
+    monkeypatch.setattr("offbeat.whole_steps.host.OLD_COPY", old_copy)
+    monkeypatch.setattr("offbeat.entry.RunCopy", lambda: copy)
+    main, guest = join(run, 0), join(run, 1, copy_to=str(tmp_path / "guest"))
+
+    def slowly(replica, taken):
+        run.clock.sleep(0.05)
+        if run.state.leases.used < STEPS and copy.moment:
+            copied.add(copy.moment.content["leases"]["done"])
+
+    (mains, _), (guests, _) = together(run, lambda: train(main, slowly), lambda: train(guest))
+    assert (max(copied) > STEPS / 4) == (old_copy < 1000)
+    assert guests[0] <= len(copied) + 1 < mains[0]  # it takes only the step that follows each download
 
 
 @pytest.mark.parametrize("reason", ["use_all", "data of its own"])

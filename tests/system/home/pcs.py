@@ -14,9 +14,9 @@ from offbeat.launcher.supervisor import RunOutcome, Supervisor
 from offbeat.runtime.protocol.config import RunConfig
 from offbeat.runtime.protocol.host import FromEarlierModel
 from offbeat.runtime.rendezvous import Rendezvous
-from offbeat.storage.snapshot import list_snapshots
+from offbeat.storage.snapshot import OLD_COPY, list_snapshots
 from tests.support.runs import TOKEN
-from tests.support.setbacks import LONGEST_STEP, Setbacks
+from tests.support.setbacks import LONGEST_STEP, SLACK, Setbacks
 from tests.support.virtual_runs import HOST, VirtualHost
 from tests.support.world import Process, World
 
@@ -43,6 +43,7 @@ class PC:
         self.is_paused = self.is_gone = False
         self.absent_at = 0.0  # when it was last seen outside of the run
         self.followed = 0  # the steps of the run until which it has been there for long enough to have a copy
+        self.followed_at = 0.0  # when the run was there
         self.loading = 0.0  # seconds for which its script loads, beside a random time
 
     @property
@@ -260,10 +261,12 @@ class Home:
         """Update `PC.followed`."""
         host, now = self.host, self.world.now
         for pc in self.guests:
-            if host is None or (pc.number or len(self.pcs)) not in host.state.sessions:
+            if host is None or (number := pc.number or len(self.pcs)) not in host.state.sessions:
                 pc.absent_at = now
+            elif number in host.state.leases.roster.standing_by and now < pc.followed_at + OLD_COPY + SLACK:
+                continue  # it fetches the model only so often
             elif now > pc.absent_at + LONGEST_STEP:
-                pc.followed = host.state.gradients
+                pc.followed, pc.followed_at = host.state.gradients, now
 
     def progress(self) -> int:
         """The steps in the run's model; -1 without a host."""

@@ -164,6 +164,9 @@ class LeaseRequest(HostRequest[Grant]):
 class AskStandby(HostRequest[Noted]):
     """Asks whether the worker is to stand by, or to go on doing so. Only a host of whole steps ever says yes."""
 
+    is_idle: bool = False
+    """Whether it stands by already. Only such a worker fetches the model when it is told to go on."""
+
 
 # passes
 
