@@ -319,6 +319,7 @@ class Trace(Sequence[Event]):
         self._notes: list[tuple[int, Note]] = []  # each with the number of events before it
         self._rows = array("d")  # the fields of all events but ``extra``, one event after the other
         self._extra: dict[str, array[float]] = {}  # a column for each of the method's own metrics
+        self._throughput: tuple[int, Throughput] | None = None  # with the number of entries that it covers
 
     def add(self, event: Event) -> None:
         """Append an event."""
@@ -405,6 +406,11 @@ class Trace(Sequence[Event]):
             >>> used.figures()["relative_work"], used.waiting
             (2.0, {0: 0.0, 1: 0.0})
         """
+        if self._throughput is None or self._throughput[0] != len(self) + len(self._notes):
+            self._throughput = len(self) + len(self._notes), self._sum_up()
+        return self._throughput[1]
+
+    def _sum_up(self) -> Throughput:
         throughput, done = Throughput(), 0
         # making an `Event` of each row would take several times as long
         times, marks = enumerate(self.times()), [(name, self._extra[name]) for name in MARKS if name in self._extra]
@@ -456,13 +462,12 @@ class Trace(Sequence[Event]):
         if isinstance(index, slice):
             return [self[i] for i in range(*index.indices(len(self)))]
         start = range(len(self))[index] * len(_COLUMNS)
-        values: dict[str, Any] = dict(zip(_COLUMNS, self._rows[start : start + len(_COLUMNS)], strict=True))
-        values |= {name: int(values[name]) for name in _INTEGERS}
+        row: Any = self._rows[start : start + len(_COLUMNS)]
         # one object for all nan, so that equal events compare as equal
         extra = {
             name: math.nan if math.isnan(figures[index]) else figures[index] for name, figures in self._extra.items()
         }
-        return Event(**values, extra=extra)
+        return Event._make((row[0], int(row[1]), int(row[2]), int(row[3]), *row[4:], extra))
 
     def __iter__(self) -> Iterator[Event]:
         return (self[i] for i in range(len(self)))

@@ -15,7 +15,7 @@ from offbeat.core.server import NotFinite, ParameterServer
 from offbeat.core.tree import finite, leaves
 from offbeat.kernels import pages
 from offbeat.kernels.home import Home
-from offbeat.kernels.vector import Vector, dense, evaluate, evaluating
+from offbeat.kernels.vector import Vector, dense, evaluate, evaluating, in_one_pass
 from offbeat.kernels.visits import transaction
 from offbeat.model.parameters import BlockParameters
 from offbeat.runtime.protocol.wire import frames as f
@@ -77,6 +77,35 @@ def changed_in_place(x):
     y[5:70] = 3.0
     y[100:180].mul_(x[:80])
     return torch.cat([y, early])
+
+
+def test_one_pass_returns_ordinary_tensors_and_copies_none_that_it_passes_on(small_blocks):
+    def handler(x, kept, count):
+        twice = 2 * x
+        return twice, (twice, kept), (x + kept)[7:150], changed_in_place(x), count + 1
+
+    arguments = random(0), random(1), torch.tensor(3)
+    ours = in_one_pass(handler, *arguments)
+    torch.testing.assert_close(ours, handler(*arguments), rtol=0, atol=0)
+    assert {type(t) for t in leaves(ours)} == {torch.Tensor}
+    assert ours[1][0] is ours[0]
+    assert ours[1][1] is arguments[1]
+
+
+def test_one_pass_returns_an_argument_as_the_handler_has_changed_it(small_blocks):
+    assert torch.equal(in_one_pass(lambda x: x.add_(1), x := random(0)), random(0) + 1)
+    assert torch.equal(x, random(0))
+
+
+def test_the_memory_of_a_whole_vector_is_recycled_once_it_is_dropped():
+    size = pages.SLAB // 4 + 5
+    first, second = (pages.recycled(size, torch.float32).fill_(value) for value in (1.0, 2.0))
+    address, view = first.data_ptr(), first[-5:]
+    del first
+    third = pages.recycled(size, torch.float32).zero_()
+    assert (float(view.sum()), float(second.min())) == (5.0, 2.0)
+    del view
+    assert pages.recycled(size, torch.float32).data_ptr() == address != third.data_ptr()
 
 
 def with_a_tensor_that_changes_later(x):

@@ -8,6 +8,7 @@ If a worker has several ranks, the model is divided among as many servers, and e
 """
 
 import math
+import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
@@ -147,6 +148,8 @@ class ParameterServer:
     handler: Callable[[ServerMethod], Handler] = transaction
     """Returns the function that serves the messages of a method. It is called at the start, and again whenever the
     method's hyper-parameters change. If the function raises, all states stay as they were."""
+    call: Callable[..., Any] = operator.call
+    """Calls the handlers with which a worker joins and leaves, and may evaluate them in a faster way."""
     own: dict[int, Any] = field(default_factory=dict)
     """The state ``own`` of each worker that has joined. The keys are worker numbers, as in the dictionaries below."""
     base_version: dict[int, int] = field(default_factory=dict)
@@ -207,7 +210,7 @@ class ParameterServer:
         admit = self.method.admit
         if is_near and isinstance(self.method, ClockedMethod):
             admit = self.method.admit_inviting if invites else self.method.admit_near
-        state, own, reply = admit(self.state)
+        state, own, reply = self.call(admit, self.state)
         if not self.own and not isinstance(self.method, ClockedMethod):  # which makes its own snapshots
             for name, tree in ("s", state), ("own", own), ("reply", reply):
                 require_tensors(tree, f"{type(self.method).__name__}: {name}")
@@ -224,7 +227,7 @@ class ParameterServer:
 
     def leave(self, worker: int) -> dict[int, Message]:
         """Remove ``worker``. Returns the replies that may be sent as a result, like `visit`."""
-        self.state = self._advanced(self.method.leave(self.state, self.own.pop(worker)))
+        self.state = self._advanced(self.call(self.method.leave, self.state, self.own.pop(worker)))
         self._count_workers()
         del self.base_version[worker], self.reply_version[worker], self.clock[worker]
         self.waiting.pop(worker, None)

@@ -49,8 +49,13 @@ def _end(lease: _Lease, leases: dict[int, _Lease] = _leases) -> None:  # globals
 
 def empty(size: int, dtype: torch.dtype) -> Tensor:
     """An uninitialised tensor ``[size]`` in main memory."""
+    return torch.empty(size, dtype=dtype, device="cpu") if size * dtype.itemsize > SLAB else recycled(size, dtype)
+
+
+def recycled(size: int, dtype: torch.dtype) -> Tensor:
+    """Like `empty`, but even a whole vector comes from the pool. It is for a size that is needed again and again."""
     length = size * dtype.itemsize
-    if not _is_pooled(length):
+    if length <= SMALL:
         return torch.empty(size, dtype=dtype, device="cpu")
     free = _free[room := _room(length)]
     while True:  # another thread may take the new places first
@@ -100,17 +105,18 @@ def _is_pooled(length: int) -> bool:
 
 
 def _room(length: int) -> int:
-    return max(mmap.PAGESIZE, 1 << (length - 1).bit_length())
+    return max(mmap.PAGESIZE, 1 << (length - 1).bit_length()) if length <= SLAB else -(-length // SLAB) * SLAB
 
 
 def _add_slab(room: int) -> None:
-    slab = mmap.mmap(-1, SLAB) if sys.platform == "win32" else mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE)
+    length = max(SLAB, room)
+    slab = mmap.mmap(-1, length) if sys.platform == "win32" else mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE)
     if sys.platform == "linux":
         for advice in MADV_HUGEPAGE, MADV_WIPEONFORK:
             with contextlib.suppress(OSError):  # the kernel lacks it
                 slab.madvise(advice)
-    _places[room] += SLAB // room
-    _free[room][:0] = [(slab, offset) for offset in range(SLAB - room, -1, -room)]
+    _places[room] += length // room
+    _free[room][:0] = [(slab, offset) for offset in range(length - room, -1, -room)]
 
 
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None

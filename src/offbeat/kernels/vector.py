@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_map_only
 
 from ..core.tree import leaves, rebuild
 from . import blocks as b
-from . import bounds, devices
+from . import bounds, devices, pages
 from .batch import BlockRow, each_row, peek
 from .blocks import CPU, Block, Formula, KernelCall, Operation, Span, is_constant
 from .bounds import Bounds
@@ -309,6 +309,25 @@ def _rows(vector: Vector) -> list[list[Block]]:
     for block, end in zip(vector.blocks, accumulate(block.size for block in vector.blocks), strict=True):
         rows[bisect_left(ends, end)].append(block)
     return rows
+
+
+def in_one_pass[T](function: Callable[..., T], *args: Any) -> T:
+    """Call a pure ``function`` on trees of ordinary tensors, and return such a tree.
+
+    Its large results are computed together, block by block, so that its intermediate vectors take no memory.
+    """
+    lazy = in_blocks(args)
+    result = function(*lazy)
+    given = zip(leaves(lazy), leaves(args), strict=True)
+    ordinary = {id(v): t for v, t in given if isinstance(v, Vector) and v._viewed() is None}  # unless changed in place
+    new = [*{id(vector): vector for vector in vectors(result) if id(vector) not in ordinary}.values()]
+    ordinary |= {id(vector): pages.recycled(len(vector), vector.dtype) for vector in new}
+    for k, row in enumerate(peeked(lambda *values: values, *new)):
+        reached = (vector for vector in new if k * b.BLOCK < len(vector))
+        for vector, values in zip(reached, row, strict=True):
+            ordinary[id(vector)][k * b.BLOCK : (k + 1) * b.BLOCK].copy_(values)
+    computed: T = rebuild(result, [ordinary.get(id(t), t) for t in leaves(result)])
+    return computed
 
 
 def peeked[T](work: Callable[..., T], *parts: Vector) -> Iterator[T]:

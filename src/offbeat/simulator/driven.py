@@ -56,6 +56,7 @@ class DrivenSimulation(Simulation):
     """
 
     due: SimulatedWorker
+    uses_kernels = True
 
     def __init__(
         self, method: Method, adapt: Callable[[Method], Method], x0: Tensor, shapes: Shapes, cluster: Cluster, seed: int

@@ -80,7 +80,7 @@ class Gradients:
             count = self.batched if len(points) >= self.batched else _rounded(len(points))
             self.largest = max(self.largest, count)
             return [*_batch(self.problem, points[:count])]
-        return [_single(points[0])]
+        return [gradient_at(points[0])]
 
     def start(self, point: Point, in_flight: int) -> PendingGradient | None:
         """Start the gradient at ``point`` if gradients have threads and there is memory for ``in_flight`` of them."""
@@ -98,7 +98,7 @@ class Gradients:
         for point in points:
             pending = self.threads.start(point)
             if pending is None:
-                return started or [_single(point)]
+                return started or [gradient_at(point)]
             started.append(pending)
         return started
 
@@ -159,7 +159,7 @@ def fastest(problem: Problem, points: Sequence[Point], gradients: int) -> tuple[
     if not is_batched(problem) or len(points) < 2:
         return 1, 1
     for _ in range(2):  # may give warnings, as the run would
-        single, seconds = _timed(lambda: _single(points[0]))
+        single, seconds = _timed(lambda: gradient_at(points[0]))
     affordable = int(max(TRIAL / seconds, TRIAL * gradients))
     most = problem.max_batched(points[0]) if affordable >= 2 * (TIMES + 2) else 1
     if (batched := min(len(points), most, affordable // (TIMES + 2))) > 1:
@@ -171,7 +171,7 @@ def fastest(problem: Problem, points: Sequence[Point], gradients: int) -> tuple[
             same = torch.allclose(first.g, single.g, rtol=1e-2, atol=1e-2 * float(single.g.abs().max()))
             batched = batched if same else 1
     for _ in range(TIMES if batched > 1 else 0):  # alternate, and use the best of each: other processes interfere
-        seconds = min(seconds, _timed(lambda: _single(points[0]))[1])
+        seconds = min(seconds, _timed(lambda: gradient_at(points[0]))[1])
         if _timed(lambda: _quietly(problem, points[:batched]))[1] / batched * GAIN < seconds:
             return min(most, limit_of("batched")), 1
     return 1, _tried_threads(problem, points, affordable)
@@ -184,15 +184,15 @@ def _tried_threads(problem: Batched, points: Sequence[Point], affordable: int) -
     if count < 2 or WARM + 3 * len(many) + 2 > affordable:
         return 1
     for _ in range(WARM):
-        _single(points[0])
+        gradient_at(points[0])
     # one call in a power of two has none, so a second one is tried
-    if not (problem.threaded_grad(points[0]) or (_single(points[0]) and problem.threaded_grad(points[0]))):
+    if not (problem.threaded_grad(points[0]) or (gradient_at(points[0]) and problem.threaded_grad(points[0]))):
         return 1
-    one_by_one = _timed(lambda: [_single(point) for point in many])[1]
+    one_by_one = _timed(lambda: [gradient_at(point) for point in many])[1]
     threads = GradientThreads(count)
     try:
         rounds = [
-            _timed(lambda: [result() for result in [threads.start(p) or partial(_single, p) for p in many]])[1]
+            _timed(lambda: [result() for result in [threads.start(p) or partial(gradient_at, p) for p in many]])[1]
             for _ in range(2)
         ]
     finally:
@@ -201,7 +201,8 @@ def _tried_threads(problem: Batched, points: Sequence[Point], affordable: int) -
     return count if min(rounds) < one_by_one * GAIN else 1
 
 
-def _single(point: Point) -> GradientResult:
+def gradient_at(point: Point) -> GradientResult:
+    """Compute and check one gradient."""
     return _checked(point.x, partial(point.problem.grad, point.x, point.worker, point.step))
 
 

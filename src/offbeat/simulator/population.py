@@ -9,20 +9,23 @@ The state that a simulation keeps for each worker, and for its gradients and mes
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from ..core.clocked import Costs
+from ..core.clocked import ClockedMethod, Costs
 from ..core.gossip import GossipMethod
 from ..core.loops import SERVER, Loop, Node, Request
 from ..core.membership import Membership, membership
 from ..core.method import Message, Method, ServerMethod
 from ..core.periodic import StepTimes
 from ..core.server import ParameterServer
+from ..kernels import blocks, pages
+from ..kernels.vector import in_one_pass, is_large
 from .gradients import GradientResult, PendingGradient
 
 SAMPLE = 4096
@@ -47,7 +50,7 @@ class GapTracker:
         self.last, self.sampled = x, x[:: self.stride]
         self.least = torch.finfo(x.dtype).tiny  # so that 0 / 0 is 0
         self.squares = torch.full_like(self.sampled, self.least)  # weighted sum
-        self.difference, self.step = torch.empty_like(x), torch.empty_like(self.squares)  # buffers
+        self.step = torch.empty_like(self.squares)  # a buffer
         self.inverse = self.squares.rsqrt()  # 1 / the root of `squares`
         self.next, self.weights = 1.0, 0.0  # the weight of the next update, and the sum of all
         self.scale, self.due = 0.0, 0.0  # root of `weights` at the last update of `inverse`, and `weights` at the next
@@ -56,13 +59,16 @@ class GapTracker:
         """The gap between the model ``x`` and ``point``, both [d], as a root mean square and as the normalised gap."""
         if x is point:
             return 0.0, 0.0
-        difference = torch.sub(x, point, out=self.difference)
-        rmse = float(torch.linalg.vector_norm(difference)) / self.root
+        if self.stride == 1:
+            parts: Iterable[Tensor] = (sampled := torch.sub(x, point, out=self.step),)
+        else:
+            sampled = torch.sub(x[:: self.stride], point[:: self.stride], out=self.step)
+            parts = map(torch.sub, _pieces(x), _pieces(point))
+        rmse = math.hypot(*[float(torch.linalg.vector_norm(part)) for part in parts]) / self.root
         if not self.weights or not rmse:
             return rmse, 0.0
-        sampled = difference if self.stride == 1 else difference[:: self.stride]
-        total = float((sampled * self.inverse).abs_().sum())  # a dot product would wake a thread
-        return rmse, total / len(sampled) * self.scale
+        total = float(sampled.mul_(self.inverse).abs_().sum())  # a dot product would wake a thread
+        return rmse, total / sampled.numel() * self.scale
 
     def record_update(self, x: Tensor) -> None:
         """Record that the model is now ``x`` [d], and add its change to the running mean of squared updates."""
@@ -160,12 +166,17 @@ class ServerPopulation(Population):
     """The members of a run with a parameter server, which holds the model.
 
     Unlike a real server, it does not check the results of a visit. A simulation checks each gradient instead, so that
-    it shows how a run diverges.
+    it shows how a run diverges. If it ``uses_kernels``, a large model's visits are compiled as in a real run.
     """
 
-    def __init__(self, method: ServerMethod, x0: Tensor) -> None:
+    def __init__(self, method: ServerMethod, x0: Tensor, uses_kernels: bool) -> None:
         super().__init__(method, x0)
-        self.server = ParameterServer.start(method, x0, lambda method: method.serve)
+        # the state of a clocked method is no tree of tensors, and its visits are few
+        if uses_kernels and is_large(len(x0)) and not isinstance(method, ClockedMethod):
+            self.server = ParameterServer.start(method, x0, lambda method: partial(in_one_pass, method.serve))
+            self.server.call = in_one_pass
+        else:
+            self.server = ParameterServer.start(method, x0, lambda method: method.serve)
         self._first_reply: Message = None  # of the last newcomer, if the method replies with differences
 
     def x(self) -> Tensor:
@@ -269,32 +280,41 @@ class PeerPopulation(Population):
 
     def measure(self, node: Node, push: Message | None) -> dict[str, float]:
         """``consensus``: the RMSE of the peers' parameters to their mean."""
-        mean = self._mean()
-        variance = self.squared / max(1, len(self.nodes)) - float(mean.dot(mean))
-        return {"consensus": max(0.0, variance / mean.numel()) ** 0.5}
+        variance = self.squared / max(1, len(self.nodes)) - sum(float(part.dot(part)) for part in self._wide_mean())
+        return {"consensus": max(0.0, variance / len(self.total)) ** 0.5}
 
     def mean(self) -> Tensor:
         """The mean of the peers' models, kept up to date at the cost of a few vectors per change. [d]"""
-        return self._mean().to(self.x0.dtype)
+        if not is_large(len(self.total)):
+            return next(self._wide_mean()).to(self.x0.dtype)
+        mean = pages.recycled(len(self.total), self.x0.dtype) if self.x0.is_cpu else torch.empty_like(self.x0)
+        for out, part in zip(_pieces(mean), self._wide_mean(), strict=True):
+            out.copy_(part)
+        return mean
 
-    def _mean(self) -> Tensor:
-        """`mean` in double precision. [d]"""
+    def _wide_mean(self) -> Iterator[Tensor]:
+        """The `_pieces` of `mean` in double precision."""
+        count = len(self.nodes)
+        if is_large(len(self.total)):
+            return (part.double() / max(1, count) for part in _pieces(self.total if count else self.x()))
         if self.cached_mean is None:
-            self.cached_mean = self.total / len(self.nodes) if self.nodes else self.x().double()
-        return self.cached_mean
+            self.cached_mean = self.total / count if count else self.x().double()
+        return iter([self.cached_mean])
 
     def _count(self, node: Node, x: Tensor | None) -> None:
         """Update the sums with the model ``x`` of a node; None: the node has left or crashed."""
         old = self.models.pop(node.id, None)
         self.cached_mean = None
         if old is not None:
-            self.total -= old
+            for total, part in zip(_pieces(self.total), _pieces(old), strict=True):
+                total -= part
             self.squared -= self.squares.pop(node.id)
         if x is not None:
-            self.models[node.id] = x
-            self.total += x
-            wide = x.double()
-            self.squares[node.id] = square = float(wide.dot(wide))
+            square = 0.0
+            for total, part in zip(_pieces(self.total), _pieces(x), strict=True):
+                total += (wide := part.double())
+                square += float(wide.dot(wide))
+            self.models[node.id], self.squares[node.id] = x, square
             self.squared += square
 
     def _join(self, node: Node, donor: Node) -> None:
@@ -313,10 +333,15 @@ class PeerPopulation(Population):
         self._count(node, self.method.params(state))
 
 
-def population(method: Method, x0: Tensor, seed: int) -> Population:
+def _pieces(x: Tensor) -> Sequence[Tensor]:
+    """The vector ``x`` [d], in pieces if it is large, so that converting it takes no memory."""
+    return torch.split(x, blocks.BLOCK) if x.is_cpu and is_large(len(x)) else (x,)
+
+
+def population(method: Method, x0: Tensor, seed: int, uses_kernels: bool) -> Population:
     """The population for this kind of method, in a run that starts at ``x0`` [d]."""
     if isinstance(method, ServerMethod):
-        return ServerPopulation(method, x0)
+        return ServerPopulation(method, x0, uses_kernels)
     return PeerPopulation(method, x0, seed)
 
 

@@ -11,6 +11,7 @@ from .._base.throughput import SHARED_TRAFFIC
 from ..auto.divergence import BestModel, Objective, Pilot, Vitals
 from ..core.method import Message
 from ..core.problem import Problem
+from ..core.tree import finite
 from ..errors import Diverged
 from ..model import vitals
 from ..trace import Evaluation, Event, Incident, Trace
@@ -175,7 +176,7 @@ class Recorder:
             return
         self.evaluated = len(self.trace)
         x = self.population.x()
-        if not bool(torch.isfinite(x).all()):
+        if not finite(x):
             raise self.record_divergence("the parameters are not finite", self.trace[-1].worker, self.trace[-1].step)
         figures = {name: float(value) for name, value in self.problem.evaluate(x).items()}
         self.trace.note(Evaluation(max(earliest, self.trace[-1].seconds), len(self.trace), figures))

@@ -10,7 +10,7 @@ order of (time, priority, serial number), so the same arguments give bit-identic
      2  a gradient or another job on a processor ends
      3  a timed round leaves out its late workers
 
-A simulation computes no gradient itself. It pauses when it needs one, so that `run_all` can batch several.
+A simulation can pause when it needs a gradient, so that `run_all` can batch several, or a script can compute it.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -52,7 +52,7 @@ from ..shared_steps.plan import MAIN
 from ..trace import Event, Incident, Trace
 from .clock import Clock
 from .cluster import Cluster, ClusterDraws, Crash, Crashes, Join, Leave, MemberEvent
-from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched, result_of
+from .gradients import Count, GradientResult, Gradients, PendingGradient, check_batched, gradient_at, result_of
 from .peers import OneWayMessages, PeerVisits, Reductions, TimedRounds
 from .population import Computed, PeerPopulation, ServerPopulation, SimulatedWorker, average, population
 from .processors import Processors
@@ -70,6 +70,9 @@ class Simulation:
     those of `simulate`, which users call instead. The parts that depend on the method, such as `population` and
     `visits`, are made anew when an automatic run rolls back.
     """
+
+    uses_kernels = False
+    """See `ServerPopulation`. Kernels round sums differently, and `rerun` repeats a task's stored run bit for bit."""
 
     def __init__(
         self,
@@ -118,6 +121,7 @@ class Simulation:
         self.step_times: dict[int, StepTimes] = {}  # of workers that were left out of a round, until they begin again
         self.newcomers: dict[int, Node] = {}
         self.blocked: SimulatedWorker | None = None  # the simulation cannot continue without its gradient
+        self.computes_at_once = False  # whether it computes each gradient itself, instead of pausing
         self.start_early: Callable[[Point, int], PendingGradient | None] | None = None  # starts a gradient in a thread
         self.trace = Trace(
             {
@@ -173,7 +177,8 @@ class Simulation:
         self.transport.rescale(self.parameters, x.numel(), isinstance(method, ServerMethod) and method.differences)
         served = timing_only(method, x) if constant else method
         self.method = self._for_workers(served)
-        self.population = population(served if isinstance(served, ServerMethod) else self.method, x, self.seed)
+        members_method = served if isinstance(served, ServerMethod) else self.method
+        self.population = population(members_method, x, self.seed, self.uses_kernels)
         self.peers = self.population if isinstance(self.population, PeerPopulation) else None
         self.one_way = OneWayMessages(
             self.transport, self.workers, self.population, self.trace, self.draws.loses, self._resume
@@ -504,6 +509,8 @@ class Simulation:
         if worker.gone:
             return  # it crashed meanwhile
         result = worker.early or self.constant_gradient
+        if result is None and self.computes_at_once:
+            result = gradient_at(Point(self.problem, worker.x, worker.node.id, worker.steps - 1))
         if result is None:
             self.blocked = worker
             self.clock.at(self.clock.now, -1, self.finishing, worker)  # next
@@ -693,6 +700,7 @@ def _run_group(simulations: list[Simulation]) -> dict[Simulation, Run | Failure]
 
     def proceed(simulation: Simulation) -> None:
         simulation.start_early = gradients.start if gradients.threads else None
+        simulation.computes_at_once = gradients.single
         try:
             waiting[simulation] = simulation.proceed(single=gradients.single)
             if waiting[simulation]:
@@ -709,11 +717,9 @@ def _run_group(simulations: list[Simulation]) -> dict[Simulation, Run | Failure]
             simulation.begin()
             proceed(simulation)
         while waiting:
-            if gradients.single:
-                needed = [next((s, workers[0]) for s, workers in waiting.items())]
-            else:  # the most urgent of each simulation first
-                ranks = zip_longest(*([(s, w) for w in workers] for s, workers in waiting.items()))
-                needed = [each for rank in ranks for each in rank if each]
+            # the most urgent of each simulation first
+            ranks = zip_longest(*([(s, w) for w in workers] for s, workers in waiting.items()))
+            needed = [each for rank in ranks for each in rank if each]
             points = [Point(s.problem, w.x, w.node.id, w.steps - 1) for s, w in needed]
             for (_, worker), result in zip(needed, gradients(points), strict=False):
                 worker.early = result

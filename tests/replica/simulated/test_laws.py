@@ -191,6 +191,21 @@ def test_so_it_is_with_a_large_model(runs, small_blocks, name):
     torch.testing.assert_close(*runs("loop", method_of(name), 1, 29), rtol=0, atol=2e-6)
 
 
+@pytest.mark.parametrize("name", matrix_except(methods_for(4), "dana-ga", "gem", "easgd", "slowmo", "pull-gossip"))
+def test_a_large_model_is_simulated_like_a_small_one(tmp_path, monkeypatch, name):
+    def train():
+        simulated = Simulated(tmp_path, method := method_of(name), 4)
+        loop(net := Net(), simulated.rendezvous, 60, optimizer_for(method), True, None)
+        columns = {"gap", "normalised_gap", "consensus"}.intersection((trace := simulated.trace).columns)
+        return {"model": vector(net)} | {column: trace.column(column) for column in columns}
+
+    monkeypatch.setattr("offbeat.simulator.population.SAMPLE", 4)  # as for any large model, the gap is sampled
+    small = train()
+    monkeypatch.setattr("offbeat.kernels.blocks.BLOCK", 8)
+    monkeypatch.setattr("offbeat.kernels.blocks.LARGE", 8)
+    torch.testing.assert_close(train(), small, rtol=1e-3, atol=1e-5, equal_nan=True)
+
+
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", ["all-reduce", "slowmo(period=4)"])
 def test_synchronous_workers_are_launched_ones_with_the_same_minibatches(runs, way, name):
