@@ -505,6 +505,13 @@ def test_advise_measures_the_speedup_of_machines_for_a_recorded_task(
     assert "from times alone: --estimate was given" in capsys.readouterr().out
 
 
+@pytest.mark.usefixtures("short_advice")
+def test_advice_for_a_script_without_accumulation_begins_with_data_parallel_training(run, capsys):
+    as_real(simulate_trace(ob.ASGD(), CLUSTER, 200), problem="").write(run / "trace.jsonl")
+    assert cli.main(["advise", "run"]) == 0
+    assert capsys.readouterr().out.startswith("With data parallel steps whose batches are cut, you get")
+
+
 def test_fewer_machines_are_worth_joining_on_a_slower_link() -> None:
     def useful(steps: float) -> int:
         cluster = ob.Cluster(2, ob.Fixed(1.0), network=ob.Network(bandwidth=4e6 / steps))

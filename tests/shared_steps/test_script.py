@@ -402,7 +402,7 @@ def test_a_run_of_whole_steps_keeps_them_in_every_later_launch(clock, wish, shar
         assert team.steps[1] > before
     assert any("(local SGD), since the run has begun with them" in text for text in team.run.notices())
     team.relaunch(clock, is_exact=True)
-    with pytest.raises(RunRefused, match="--exact needs shared steps, but its run has begun with whole ones"):
+    with pytest.raises(RunRefused, match="--exact needs shared steps, but its run has begun with local SGD"):
         clock.map(partial(in_epochs, team, 4), range(2))
 
 

@@ -191,8 +191,8 @@ class Watched(Simulation):
                 masses[id(worker)] = mass(worker.node.state, *(message for *_, message in worker.inbox))
                 masses[id(worker)] = masses[id(worker)] + self.answers.get(id(worker), 0.0)
                 under_way += [(id(sent.source), id(worker), mass(None, sent.message)) for sent in worker.incoming]
-            more = step()
             jumped = {event.worker for event in self.trace if event.step == 0} >= {0, 1, 2, 3}
+            more = step()
             if clock.now > now and jumped:  # nothing more happened at that instant
                 self.since = min(self.since, now)
                 self.moments.append((masses, under_way))

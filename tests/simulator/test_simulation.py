@@ -671,7 +671,7 @@ def test_a_trace_is_read_as_it_was_written(trace_with_incidents: ob.Trace, tmp_p
     assert list(back) == list(trace_with_incidents)
     for name in trace_with_incidents.columns:
         assert torch.equal(back.column(name), trace_with_incidents.column(name))
-    assert eval(back.header["method"], {**vars(ob), **vars(ob.methods)}) == GEM(0.01 * ob.Warmup(5))
+    assert read(back.header["method"]) == GEM(0.01 * ob.Warmup(5))
     assert (back.header["seed"], back.header["gradients"], back.header["parameters"]) == (5, 60, 7)
     back.write(str(tmp_path / "again.jsonl"))
     assert (tmp_path / "again.jsonl").read_bytes() == (tmp_path / "run.jsonl").read_bytes()

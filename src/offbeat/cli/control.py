@@ -104,7 +104,7 @@ class Pause(Command):
     """Pause this machine's workers and free its GPUs, until offbeat unpause."""
 
     DETAILS: ClassVar = (
-        "If you pause a guest, the run continues without it. If you pause the first machine of a run with shared steps, "
+        "If you pause a guest, the run continues without it. If you pause the first machine of a data parallel run, "
         "the others wait for up to a day."
     )
 

@@ -117,7 +117,7 @@ class Advise(Command):
     workers: Annotated[int | None, Parameter(show_default="as in the recorded run")] = None
     """Number of workers to rank the methods for. The gain is shown for 2, 4, 8, ... machines, up to this number."""
     micro_batches: int | None = None
-    """The micro-batches of a step, for the estimate of shared steps. By default, as in the record."""
+    """The micro-batches of a step, for the estimate of data parallel training. By default, as in the record."""
     estimate: bool = False
     """Estimate only the throughput, even if the run trained a built-in task. This takes seconds, whereas measuring the
     speed-up trains the task about 7 times."""
@@ -136,7 +136,7 @@ class Advise(Command):
         workers = self.workers or record.workers
         where = f" on {self.preset}" if self.preset else ""
         counts = sorted({2, 4, 8, *(2**k for k in range(1, workers.bit_length())), workers} - {1})
-        if (micro_batches := self.micro_batches or record.micro_batches) > 1 or self.micro_batches:
+        if (micro_batches := self.micro_batches or record.micro_batches) > 1 or self.micro_batches or not record.task:
             out.print(_with_shared_steps(record, micro_batches, counts, preset) + "\n", soft_wrap=True)
         title, source, gains = _gains(record, counts, preset, self.estimate)
         out.print(
@@ -202,7 +202,7 @@ def _gains(record: Fit, counts: Sequence[int], preset: Preset, estimate: bool) -
 def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], preset: Preset) -> str:
     """What each of the ``counts`` of machines gains by sharing steps."""
     steps = f"of {micro_batches} micro-batches" if micro_batches > 1 else "whose batches are cut"
-    lines, note = [f"With shared steps {steps}, you get the model of one machine up to"], ""
+    lines, note = [f"With data parallel steps {steps}, you get the model of one machine up to"], ""
     for count in counts:
         lockstep = sharing_prospect(record, micro_batches, count, preset)
         line = f"  {lockstep.shared:.1f} times as fast with {count} machines"
@@ -211,7 +211,7 @@ def _with_shared_steps(record: Fit, micro_batches: int, counts: Sequence[int], p
             note = "Helpers work ahead only if the run finds a small gradient error. That changes the model a little. "
             line += f", or {best.shared:.1f} times if helpers work one step ahead"
         lines.append(line)
-    return "\n".join([*lines, f"{note}The rest is about whole steps (--share-steps never)."])
+    return "\n".join([*lines, f"{note}The rest is about local SGD (--share-steps never)."])
 
 
 def _how_many(record: Fit, most: int, preset: Preset) -> str:

@@ -42,7 +42,7 @@ NO_RESULTS = "_runtime", "_per_second", "_time", "epoch", "num_tokens", "num_inp
 """The ends of the names of those metrics of an evaluation that say nothing about the model."""
 USE_EVALUATION = "measure it in an evaluation. The logged loss covers all workers"
 SAMPLED = (
-    "with whole steps, the metrics that TRL logs during the training are means over this worker's minibatches, and "
+    "with local SGD, the metrics that TRL logs during the training are means over this worker's minibatches, and "
     "num_tokens is left out. The loss and evaluations cover all workers"
 )
 

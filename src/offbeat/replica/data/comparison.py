@@ -22,7 +22,7 @@ SAMPLING = 0.005
 """The share of its time that the main worker may spend on further samples of the same data set."""
 OTHER_DATA = (
     "its training data differ from those of worker 0, or are in another order. Only that worker's data count: this one can "
-    "help with shared steps, but takes no whole ones"
+    "help in data parallel training, but not in local SGD"
 )
 
 

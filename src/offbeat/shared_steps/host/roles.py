@@ -158,7 +158,7 @@ UNASKED = 20.0
 outline."""
 WHOLE = "the workers take whole steps (local SGD), since {}"
 STAYS_SHARED = (
-    "--share-steps never has no effect, since the run has begun with shared steps. For whole steps, start a new run"
+    "--share-steps never has no effect, since the run has begun as data parallel. For local SGD, start a new run"
 )
 
 
@@ -256,7 +256,7 @@ class JobBroker:
         if self._is_exact and way is False:
             self._records.dispatcher.refuse_run(
                 MAIN,
-                "--exact needs shared steps, but its run has begun with whole ones. Leave out --exact, or start a new run",
+                "--exact needs shared steps, but its run has begun with local SGD. Leave out --exact, or start a new run",
             )
         elif not (is_wanted if way is None else way):
             if not self.takes_whole_steps and (is_wanted or is_automatic):
@@ -289,7 +289,7 @@ class JobBroker:
             flag = "--exact" if self._is_exact else "--share-steps always"
             raise ValueError(f"{cause}: {cure}, or leave out {flag}")
         self._records.announce_once(
-            f"{cause}, so it stands by. To use it, {cure}, or launch a new run with --share-steps never for whole steps"
+            f"{cause}, so it stands by. To use it, {cure}, or launch a new run with --share-steps never for local SGD"
         )
         if self.helpers[worker].is_introduced:
             self.helpers[worker] = HostedHelper()
