@@ -34,6 +34,7 @@ from offbeat.core.loops import (
     StepFits,
 )
 from offbeat.methods import ASGD, GEM, DanaZero, Downpour
+from offbeat.names import read
 from tests.support.bowl import Bowl, same
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable, pytest.mark.sweep]
