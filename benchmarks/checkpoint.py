@@ -16,6 +16,7 @@ from tempfile import TemporaryDirectory
 
 import torch
 
+from offbeat.kernels.pages import trim_heap
 from offbeat.storage.checkpoint import Checkpoint, CheckpointDraft
 from offbeat.storage.snapshot import encode_changes
 
@@ -74,6 +75,7 @@ def run(models: Mapping[str, Shape] = MODELS, repeats: int = REPEATS) -> list[Ro
         for _ in range(repeats):
             with TemporaryDirectory(dir=OUT) as folder:
                 found.append(costs(shape, Path(folder, "checkpoint")))
+            trim_heap()  # a later benchmark may need the memory
         rows += [Row(*key, tuple(each[key] for each in found), name, less=True) for key in found[0]]
     return rows
 

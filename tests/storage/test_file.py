@@ -1,8 +1,10 @@
 """The file of a checkpoint, and how a host finds the one to go back to."""
 
+import gc
 import io
 import json
 import sys
+import weakref
 from types import SimpleNamespace
 
 import numpy as np
@@ -162,3 +164,12 @@ def test_a_trace_is_cut_before_the_first_step_that_is_repeated(tmp_path, monkeyp
     texts = [json.dumps(entry).encode() + b"\n" for entry in entries]
     (path := tmp_path / "trace.jsonl").write_bytes(b"".join(texts) + b'{"worker": 0, "st')
     assert archive.length_before(path, 0, step) == len(b"".join(texts[:lines]))
+
+
+def test_a_dropped_draft_frees_its_tensors_without_a_collection_of_garbage():
+    draft, moment = CheckpointDraft([]), torch.zeros(3)
+    memory = weakref.ref(moment.untyped_storage())
+    gc.collect()  # so that none is due before the end of this test
+    draft.add("optimizer", {"moment": moment})
+    del draft, moment
+    assert memory() is None

@@ -128,24 +128,9 @@ class CheckpointDraft:
     def add(self, name: str, state: Any) -> None:
         """Add a ``state``. Raises ``ValueError`` unless it can be read back without running code."""
         tensors, paged = list(self._tensors), dict(self._paged)
-
-        def described(value: Any) -> Any:
-            if _is_plain(value):
-                if getattr(value, "is_paged", False):
-                    paged[len(tensors)] = value
-                tensors.append(value.detach())
-                return {PLACE: len(tensors) - 1}
-            if _is_long(value):
-                packed = _packed(value)
-                if packed is None:
-                    return [tree_map(described, each, is_leaf=_is_long) for each in value]
-                tensors.append(_as_tensor(packed))
-                return {PACKED: len(tensors) - 1}
-            return value.item() if _is_numpy_scalar(value) else value
-
         file = io.BytesIO()
         try:
-            torch.save(tree_map(described, state, is_leaf=_is_long), file)
+            torch.save(_described(state, tensors, paged), file)
             torch.load(io.BytesIO(file.getbuffer()), "cpu", weights_only=True)
         except pickle.PickleError, AttributeError, TypeError, RuntimeError:
             raise ValueError("it has other things than numbers, text, tensors, and lists and dictionaries") from None
@@ -284,6 +269,26 @@ class Checkpoint:
         values = torch.empty(count, dtype=dtype, device="cpu")
         container.read_into(file, self.path, view(values.view(torch.uint8)))
         return values
+
+
+def _described(state: Any, tensors: list[Tensor], paged: dict[int, Tensor]) -> Any:
+    """``state`` with an index for each tensor and long list, which is appended to ``tensors``, and perhaps ``paged``."""
+
+    def described(value: Any) -> Any:  # if it called itself, the tensors would stay until garbage is collected
+        if _is_plain(value):
+            if getattr(value, "is_paged", False):
+                paged[len(tensors)] = value
+            tensors.append(value.detach())
+            return {PLACE: len(tensors) - 1}
+        if _is_long(value):
+            packed = _packed(value)
+            if packed is None:
+                return [_described(each, tensors, paged) for each in value]
+            tensors.append(_as_tensor(packed))
+            return {PACKED: len(tensors) - 1}
+        return value.item() if _is_numpy_scalar(value) else value
+
+    return tree_map(described, state, is_leaf=_is_long)
 
 
 def _send_back(paged: Tensor) -> None:
