@@ -1,7 +1,7 @@
 """On one core: what does it cost to encode a large model, and what does a step between two exchanges cost?
 
 A codec reads normal random numbers from main memory, in blocks, as in a real run. piquant makes 4 bits of the same numbers,
-with one scale for all of them, whose search is included. Its row needs `pip install pypiquant`.
+with one scale for all of them, whose search is included. Its row needs the package `pypiquant`.
 
 The step is that of a launched worker in the automatic mode, with 200 tensors. Its optimizer does nothing, so all of the
 time in `Replica.step` and `Replica.steps` is offbeat's own.
