@@ -149,7 +149,7 @@ class ParameterServer:
     """Returns the function that serves the messages of a method. It is called at the start, and again whenever the
     method's hyper-parameters change. If the function raises, all states stay as they were."""
     call: Callable[..., Any] = operator.call
-    """Calls the handlers with which a worker joins and leaves, and may evaluate them in a faster way."""
+    """Calls the handlers with which a worker joins, visits and leaves, and may evaluate them in a faster way."""
     own: dict[int, Any] = field(default_factory=dict)
     """The state ``own`` of each worker that has joined. The keys are worker numbers, as in the dictionaries below."""
     base_version: dict[int, int] = field(default_factory=dict)
@@ -306,7 +306,7 @@ class ParameterServer:
         ``sums`` are the totals of `sums` over all servers, if there are several.
         If the handler raises, for example `NotFinite`, all states stay as they were.
         """
-        self.state, self.own[worker], reply = self.handle(self.state, self.own[worker], msg, *sums)
+        self.state, self.own[worker], reply = self.call(self.handle, self.state, self.own[worker], msg, *sums)
         self.version += 1
         if self.method.late:
             self.base_version[worker], self.reply_version[worker] = self.reply_version[worker], self.version

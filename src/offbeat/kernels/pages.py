@@ -49,7 +49,7 @@ def _end(lease: _Lease, leases: dict[int, _Lease] = _leases) -> None:  # globals
 
 def empty(size: int, dtype: torch.dtype) -> Tensor:
     """An uninitialised tensor ``[size]`` in main memory."""
-    return torch.empty(size, dtype=dtype, device="cpu") if size * dtype.itemsize > SLAB else recycled(size, dtype)
+    return recycled(size, dtype) if _is_pooled(size * dtype.itemsize) else torch.empty(size, dtype=dtype, device="cpu")
 
 
 def recycled(size: int, dtype: torch.dtype) -> Tensor:

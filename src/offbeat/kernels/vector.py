@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map_only
 
+from ..core.server import made
 from ..core.tree import leaves, rebuild
 from . import blocks as b
 from . import bounds, devices, pages
@@ -318,9 +319,8 @@ def in_one_pass[T](function: Callable[..., T], *args: Any) -> T:
     """
     lazy = in_blocks(args)
     result = function(*lazy)
-    given = zip(leaves(lazy), leaves(args), strict=True)
-    ordinary = {id(v): t for v, t in given if isinstance(v, Vector) and v._viewed() is None}  # unless changed in place
-    new = [*{id(vector): vector for vector in vectors(result) if id(vector) not in ordinary}.values()]
+    new = vectors(made(result, [v for v in vectors(lazy) if v._viewed() is None]))  # or changed in place
+    ordinary = dict(zip(map(id, leaves(lazy)), leaves(args), strict=True))
     ordinary |= {id(vector): pages.recycled(len(vector), vector.dtype) for vector in new}
     for k, row in enumerate(peeked(lambda *values: values, *new)):
         reached = (vector for vector in new if k * b.BLOCK < len(vector))

@@ -39,7 +39,7 @@ MAX_OVERFLOWS = 30
 By then it has divided its scale by a billion, so the scale is not the cause.
 """
 FOR_RIVALS = (
-    "If they are rivals, as in a GAN, local SGD gives a worse generator than one "
+    "If they are rivals, as in a GAN, the automatic mode gives a worse generator than one "
     'machine: launch with --method "local-sgd(period=2)", as docs/recipes/gan.md explains. If they minimize one loss, launch '
     "with --method added-moves"
 )

@@ -11,7 +11,6 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -171,12 +170,10 @@ class ServerPopulation(Population):
 
     def __init__(self, method: ServerMethod, x0: Tensor, uses_kernels: bool) -> None:
         super().__init__(method, x0)
+        self.server = ParameterServer.start(method, x0, lambda method: method.serve)
         # the state of a clocked method is no tree of tensors, and its visits are few
         if uses_kernels and is_large(len(x0)) and not isinstance(method, ClockedMethod):
-            self.server = ParameterServer.start(method, x0, lambda method: partial(in_one_pass, method.serve))
             self.server.call = in_one_pass
-        else:
-            self.server = ParameterServer.start(method, x0, lambda method: method.serve)
         self._first_reply: Message = None  # of the last newcomer, if the method replies with differences
 
     def x(self) -> Tensor:
