@@ -63,7 +63,8 @@ def test_the_comparison_prints_what_the_readme_shows(processes):
 
     readme = (ROOT / "README.md").read_text("utf-8")
     *words, example = shlex.split(re.search(r"(?m)^offbeat (compare .*)$", readme)[1])
-    process = processes.offbeat(*words, str(ROOT / example), forked=False)
+    # on a busy machine, torch's threads would spend minutes waiting for each other
+    process = processes.offbeat(*words, str(ROOT / example), forked=False, OMP_NUM_THREADS="1")
     assert processes.wait(process, 900) == 0, processes.output(process)
     assert len(rows(readme)) == 6
     assert rows(processes.output(process)) == pytest.approx(rows(readme), rel=0.03)
