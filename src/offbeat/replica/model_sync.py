@@ -88,7 +88,7 @@ class ModelWriter:
                 flat.spend_gradients()
         if self.binding.rule is not None:
             self.binding.rule.follow(worker.node.state)
-            if is_new:
+            if is_new or self.has_rejoined:  # master weights may still have a step that the worker has given up
                 self.update_master_weights()
         if self.has_rejoined:  # the state that had them is gone
             self.weights_state.record_edits(are_training=True)

@@ -2,6 +2,7 @@
 
 import copy
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch import Tensor, nn
 
 import offbeat as ob
 from offbeat.replica.optim.mixed_precision import MasterWeights
+from offbeat.replica.optim.user_rule import UserRule
 from tests.support.cases import matrix_pairs
 from tests.support.loaders import run_config
 from tests.support.optimizers import HiddenMasters, MastersInList, MastersInOptimizer, MastersInState, MastersInVector
@@ -63,6 +65,23 @@ def test_masters_follow_a_round_that_the_end_of_a_pass_has_ended(clock: Clock) -
         return distances[1:]  # before the first step, a script may still load its optimizer
 
     assert max(distance for distances in clock.map(train, range(2)) for distance in distances) < 1e-9
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_masters_forget_a_step_that_an_exception_has_undone(kind, clock, monkeypatch):
+    run, model = clock.serve(run_config(ob.AddedMoves(), workers=1)), nn.Linear(16, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    with ob.Replica(model, optimizer=kind(model.parameters(), 1.0), rendezvous=run.rendezvous(0)) as replica:
+        model.weight.sum().backward()
+        with monkeypatch.context() as patch:
+            patch.setattr(UserRule, "step", Mock(side_effect=torch.OutOfMemoryError))
+            with pytest.raises(torch.OutOfMemoryError):
+                replica.step()
+        for _ in replica.steps(3):
+            replica.zero_grad()
+            model.weight.sum().backward()
+            replica.step()
+    assert model.weight.unique().tolist() == [-3.0]
 
 
 class NamedMasters(MastersInState):
