@@ -30,11 +30,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 from .._base.formats import Corrupt
 from .._base.log import WORKER
 from ..errors import LinkLost
+from ..runtime.protocol.accounts.requests import AskStatistics, Statistics
 from ..runtime.protocol.wire import frames as f
 from ..runtime.rendezvous import Rendezvous
 from ..runtime.worker.frozen import FrozenState
 from ..runtime.worker.host_link import connected, receive_entries
 from ..runtime.worker.ranks import RankGroup
+from ..shared_steps.script.state import BatchNormMerger
 from ..tensors.description import STATE_DTYPES
 from ..tensors.tensor_bytes import parts
 from .script_objects import callable_modules
@@ -559,6 +561,13 @@ class BufferPolicy:
             statistics.recompute(lambda count: -self.ranks.maximum(-count))
         if self.exchange is not None:
             self.exchange.synchronize(self.rendezvous, worker, self.ranks)
+
+    def follow_main(self, ask: Callable[[AskStatistics], Statistics]) -> bool:
+        """At a helper, take the main worker's statistics of batch norm from the host. Returns whether it has them.
+
+        A helper cannot recompute them, since it may have had no micro-batch for long.
+        """
+        return any(own.layers and BatchNormMerger(own.model).load(ask(AskStatistics()).data) for own in self.statistics)
 
     def close(self) -> None:
         """Stop recording, when the worker has left."""

@@ -141,6 +141,8 @@ class Result:
             WORKER.info(f"worker {self.worker} has ended its loop, and waits for the last steps of the others")
         leave()
         self._download(lacking)
+        if not worker.status.adds_to_model:
+            self.sync.buffers.follow_main(self.ask)
         self._watch()
 
     def _download(self, consequence: str) -> None:

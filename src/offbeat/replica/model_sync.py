@@ -442,7 +442,7 @@ class ModelSync:
             self.weights_state.record_edits(are_training=True)
         with self.exchanging():
             moved = self._show_master(ends_pass)
-        if has_buffers:
+        if has_buffers and (self.worker.status.adds_to_model or not self.buffers.follow_main(self.worker.ask)):
             self.buffers.apply(self.worker.terms.worker, moved)
 
     def _show_master(self, ends_pass: bool) -> bool:

@@ -210,6 +210,33 @@ def test_a_part_has_sixteen_examples_for_batch_norm_and_the_statistics_advance_o
     assert twins.distance < 0.05
 
 
+def evaluating(seat):
+    """Its logs are the statistics of batch norm after each pass, and at the end."""
+    model, logs = seat.paced(Words(partial(nn.BatchNorm1d, 6))), []
+    if seat.rendezvous is None:
+        return Outcome(model)
+    replica = ob.Replica(model, optimizer=torch.optim.SGD(model.parameters(), 0.2), rendezvous=seat.rendezvous)
+    replica.share_steps()
+    for _ in replica.epochs(3):
+        for step in replica.shard(DataLoader(texts(400), 40, collate_fn=padded), accumulate=1):
+            for each in step:
+                by_token(model(each["ids"]), each).backward()
+            replica.step()
+        logs.append([buffer.tolist() for buffer in model.buffers()])
+    if not replica.main:
+        model.layer.reset_running_stats()  # so that the last ones must come from `finish`
+    replica.finish()
+    return Outcome(model, [*logs, [buffer.tolist() for buffer in model.buffers()]])
+
+
+@pytest.mark.parametrize("speed", [1.0, 0.02], ids=["a busy helper", "an idle one"])
+def test_a_helper_has_the_main_workers_statistics_with_the_runs_model(pcs, tmp_path, speed):
+    twins = run_row(Row("", evaluating, pcs={"speeds": (1.0, speed)}), pcs, tmp_path)
+    assert twins.guest.logs[-1] == twins.main.logs[-1]
+    for (*_, own), (*_, mains) in zip(twins.guest.logs, twins.main.logs, strict=True):
+        assert own >= mains > 0  # their counts of batches; an idle helper may get a later model
+
+
 def restartable(rendezvous, paced=lambda model: model, layer=nn.Identity, loss=lambda step: by_token, batch=BATCH):
     torch.manual_seed(0)
     model = paced(Words(layer))

@@ -243,6 +243,7 @@ class StepFrameHandler:
         x = packer.moved(self._method.server().x(), delta.bits, delta.pieces)
         self._method.apply_delta(session, CompleteDelta(arriving.publish, arriving.report, x, packer.bytes(delta.bits)))
         self._deltas.trim(x.nbytes)
+        self._records.dispatcher.statistics = arriving.publish.statistics
         self._run.send(session, f.HostAnswer(self._records.answer(session, arriving.publish.leases)))
 
     def _on_ask_delta(self, session: Session, request: AskWeightDelta) -> None:

@@ -333,7 +333,7 @@ class LeaderLoop:
         participant = self._participant
         self._script.settle()
         if participant.leading is None:
-            self._script.change_engine(participant.lead)
+            self._script.change_engine(partial(participant.lead, self._statistics.saved))
         if (engine := participant.leading) is None:
             return
         # A step with a learning rate of 0 needs its weight delta too, since a helper's script may wait for that.

@@ -320,6 +320,18 @@ class BatchNormMerger:
                 state[1:] = (kept * state[1:] + part[1:]) / divisor
         self._write(torch.cat(states))
 
+    def saved(self) -> bytes:
+        """The model's present statistics, for `load` at a helper. They are empty if a full device cannot give them."""
+        with suppress(torch.OutOfMemoryError):
+            return self._read().numpy().tobytes() if self._layers else b""
+        return b""
+
+    def load(self, data: bytes) -> bool:
+        """Write the main worker's `saved` statistics into the model. Returns False if ``data`` has none for it."""
+        if fits := self.are_sound({0: data}):
+            self._write(_unpacked(data))
+        return fits
+
     def _read(self) -> Tensor:
         """One copy for each dtype and device, since each copy from a GPU waits for it."""
         parts = [buffer.flatten() for buffer in self._all_buffers()]

@@ -39,7 +39,8 @@ class LeaderEngine(MirrorEngine):
     calls the rest. A further thread answers claims, so that they wait neither for the script nor for the coding thread.
 
     ``version`` says which version of the host's model ``x`` [d] is. Weight deltas have at most the ``finest`` bits
-    until the worker leaves. `MirrorEngine` explains the other arguments.
+    until the worker leaves. ``statistics`` returns the present `Publish.statistics`. `MirrorEngine` explains the other
+    arguments.
     """
 
     owns_model = True
@@ -51,7 +52,8 @@ class LeaderEngine(MirrorEngine):
         placement: Placement,
         x: Tensor,
         version: int,
-        finest: Bits = Bits.DENSE,
+        finest: Bits,
+        statistics: Callable[[], bytes],
     ) -> None:
         super().__init__(connection, packers, placement, x)
         self.version = version
@@ -60,7 +62,7 @@ class LeaderEngine(MirrorEngine):
         self.published_at = self.now()
         self.last_piece = -math.inf
         """When a piece of a gradient has last arrived."""
-        self._finest = finest
+        self._finest, self._statistics = finest, statistics
         self._is_edited = False  # whether the script is known to have changed its weights since the last weight delta
         self._is_confirmed = True  # whether the host is known to have the last weight delta
         self._sum = GradientSum(packers.gradients, self.mirror.devices)
@@ -151,7 +153,7 @@ class LeaderEngine(MirrorEngine):
         leases = LeaseRequest(minibatches=max(0, wanted), this_pass_only=True, ahead=True)
         earlier, report = connection.take_steps()
         leases = leases.carrying(Handback(book.take(Stage.VOID)))
-        frame = f.Publish(earlier, len(report.losses), bits, list(audience), leases)
+        frame = f.Publish(earlier, len(report.losses), bits, list(audience), leases, self._statistics())
         weights = self._packers.buckets.tensors(connection.x) if weights is None else weights
         self._send_weight_delta(frame, report, weights, is_last)
 

@@ -82,9 +82,9 @@ class SharingParticipant:
 
     # the main worker
 
-    def lead(self) -> None:
+    def lead(self, statistics: Callable[[], bytes]) -> None:
         """Take the engine `LeaderEngine`, if the host grants that. The steps of the present round go into its first
-        weight delta."""
+        weight delta. The engine gets the ``statistics``."""
         worker = self.worker
 
         def ask() -> None:
@@ -99,7 +99,8 @@ class SharingParticipant:
                 worker.node.state = worker.method.arrived(worker.node.state, reply)
             self.placement.has_stepped |= worker.node.step > worker.terms.step
             finest = self.codings[0].weight_delta
-            worker.detach(partial(LeaderEngine, self._connection, self.packers, self.placement, x, version, finest))
+            parts = self._connection, self.packers, self.placement
+            worker.detach(partial(LeaderEngine, *parts, x, version, finest, statistics))
 
         worker.after_reply(ask)
         pages.trim()

@@ -27,7 +27,7 @@ REQUESTS = (
     r.ReadNote("best"), r.WriteNote("best", "a"), r.ShareLRs(SharedLRs(1, 0, 1, 0, (0.1,), (1.0,))),
     r.AddPart(Part(PassKey(0, 0), "1", 1.0, 4.0, (1,))), r.AskTally(), r.AskStandby(), r.Tell("it is late"),
     r.DeclareSharing(8), r.Announce("it shares"), r.Lead(3), r.StayNear(20), r.AskJob(PASS, 8), r.AskWeightDelta(), r.AskCheckpoint(),
-    r.AskMainPass(0, 1), r.PassBarrier(PassKey(0, 0), 1), r.RefuseRun("its sum is wrong"),
+    r.AskMainPass(0, 1), r.PassBarrier(PassKey(0, 0), 1), r.RefuseRun("its sum is wrong"), r.AskStatistics(),
 )  # fmt: skip
 each_request = pytest.mark.parametrize("asked", REQUESTS, ids=lambda asked: type(asked).__name__)
 

@@ -73,6 +73,7 @@ class Dispatcher:
         self.tallies = Tallies()
         self.lineage = CheckpointLineage()
         self.shared_lrs: SharedLRs | None = None  # the newest that a script has set
+        self.statistics = b""  # see `Statistics`
         self.try_hold_back: Callable[[int], bool] = lambda worker: False  # see `RunLifecycle.try_hold_back`
         self.role_of: Callable[[int], Role] = lambda worker: Role.STEPS
         self.may_wait = True  # whether the method lets the others train while one worker does not
@@ -282,6 +283,8 @@ class Dispatcher:
                 return r.Barrier(is_behind and not is_beyond and MAIN in leases.not_beyond(key))
             case r.AskCheckpoint():
                 return r.CheckpointTerms()
+            case r.AskStatistics():
+                return r.Statistics(self.statistics)
             case r.AskTally():
                 return r.OwnTally(self.tallies.of(worker))
             case r.AskJob():

@@ -473,14 +473,25 @@ class AskTally(HostRequest[OwnTally]):
     """Requests the worker's own totals. Those of the others are in each `Bulletin`."""
 
 
+class Statistics(Response):
+    """The last `Publish.statistics`; empty if this host has had none."""
+
+    data: bytes = b""
+
+
+class AskStatistics(HostRequest[Statistics]):
+    """From a helper whose script gets the global model: requests the main worker's statistics of batch norm."""
+
+
 AnyRequest = (
     CheckIn | LeaseRequest | AskPlace | EndPass | SkipFirst | KeepLast | CompareData | AskEpoch | StopRun | AskDone
     | ContinueFrom | ReadNote | WriteNote | ShareLRs | AddPart | AskTally | AskStandby | Tell | DeclareSharing | AskJob
     | Announce | StayNear | Lead | AskWeightDelta | AskOrigin | AskCheckpoint | AskMainPass | RefuseRun | PassBarrier
+    | AskStatistics
 )  # fmt: skip
-RequestAtEnd = ReadNote | WriteNote | Tell | AddPart
+RequestAtEnd = ReadNote | WriteNote | Tell | AddPart | AskStatistics
 """What a worker may ask after it has left."""
 AnyResponse = (
     CheckpointTerms | Noted | Grant | PassPlace | RunEpoch | DoneSoFar | NoteText | SumSoFar | OwnTally | Assignment
-    | MainPass | Barrier
+    | MainPass | Barrier | Statistics
 )  # fmt: skip

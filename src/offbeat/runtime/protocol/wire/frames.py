@@ -949,6 +949,8 @@ class Publish(Frame, tag=68):
     audience: list[Count]
     """The helpers to which the host passes the pieces on at once. Others get them with their next job."""
     leases: LeaseRequest = msgspec.field(default_factory=LeaseRequest)
+    statistics: bytes = b""
+    """The running statistics of batch norm that go with these weights, for `AskStatistics`; empty if there are none."""
 
 
 class WeightDeltaPiece(Frame, tag=69):
