@@ -99,6 +99,7 @@ class HostActor:
         if restarted or resume:
             self.host.resume(restarted=not restarted)  # whether the workers are new too
             self.host.state.run.resumed |= restarted  # a store has no trace before the first snapshot
+        self.earlier_joins = {} if restarted else self.host.status()["joins"]  # those of the run's earlier launches
         self.placed: set[int] = set()  # workers whose tasks have started
         self.has_begun, self.started = bool(restarted), time.perf_counter()
         self.gauges = {name: Gauge(f"offbeat_{name}", f"{name} of the run") for name in ("gradients", "workers")}
@@ -144,7 +145,9 @@ class HostActor:
     def status(self) -> dict[str, Any]:
         """The state of the run: see `Host.status`."""
         own = {"over": not self.thread.is_alive(), "process": os.getpid(), "placed": len(self.placed)}
-        return self.host.status() | own
+        status = self.host.status()
+        joined = [worker for worker, count in status["joins"].items() if count > self.earlier_joins.get(worker, 0)]
+        return status | own | {"joined": joined}
 
     def wait_if_over(self) -> None:
         """If the run is over, wait until all its files are written."""
@@ -210,9 +213,9 @@ class RayRun:
             ready, running = ray.wait(running, timeout=2.0)
             with contextlib.suppress(GetTimeoutError, RayError):  # the actor is being restarted
                 watch(status := self.status())
-                if status["over"]:  # cancel workers that never joined, because the cluster had no room for them
+                if status["over"]:  # cancel workers that never joined: there was no room, or nothing left to do
                     for task in running:
-                        if number[task] not in status["joins"]:
+                        if number[task] not in status["joined"]:
                             ray.cancel(task)
             for task in ready:
                 try:
@@ -323,7 +326,8 @@ def launch(
     - ``every``: seconds between checkpoints. The default is 30, or longer if writing them takes over 5 % of the time.
     - ``patience``: how many seconds a worker keeps trying to reach the run.
     - ``gradients``: the total number of minibatches. By default, the run lasts until the workers' loops end.
-    - ``resume``: continue the run in ``out``, if there is one. Otherwise ``out`` must not contain a run.
+    - ``resume``: continue the run in ``out``, if there is one. Otherwise ``out`` must not contain a run. The run keeps
+      its ``gradients``, unless you pass another number.
     - ``imports``: modules that define your own methods or other classes. Every process imports them.
     - ``watch``: called with the run's status every few seconds.
 

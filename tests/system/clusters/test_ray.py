@@ -224,7 +224,9 @@ def test_a_folder_with_a_run_is_refused_unless_it_is_resumed(cluster: Any, tmp_p
     first = launch(gradients=PASS).trace
     with pytest.raises(RuntimeError, match="holds a run: continue it with resume=True"):
         launch()
-    result = launch(resume=True)
+    complete = launch(resume=True)  # it keeps its limit, so its worker has nothing to do
+    assert (len(complete.trace), complete.failed) == (PASS, {})
+    result = launch(resume=True, gradients=PASSES * PASS)
     check_result(result, 1)
     assert result.trace[PASS - 1].seconds == first[-1].seconds
 
