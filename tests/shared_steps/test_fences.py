@@ -71,7 +71,7 @@ def a_helper_computes_a_job():
 
 
 def a_main_worker_adds_a_gradient():
-    with engine_of(LeaderEngine, DEVICE) as engine:
+    with engine_of(partial(LeaderEngine, finest=Bits.DENSE, statistics=bytes), DEVICE) as engine:
         for index in range(BUCKETS):
             frame = GradientPiece(0, index, Bits.DENSE, 0.0, worker=1)
             engine.take_piece(frame, torch.full((SIZE,), 2.0).view(torch.uint8), 0)
