@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from offbeat._base.files import create_private
 from offbeat._base.security import secret_in, users_token
 
 pytestmark = [pytest.mark.quick, pytest.mark.portable]
@@ -17,6 +18,12 @@ def test_all_who_come_at_once_get_the_same_random_secret(tmp_path):
         [secret] = set(threads.map(secret_in, [tmp_path / "new/token"] * 8))
     assert len(secret) == 64
     assert secret != secret_in(tmp_path / "other")
+
+
+def test_a_secret_can_be_read_while_its_author_has_the_file_open(tmp_path):
+    with open(tmp_path / "token", "x", opener=create_private) as file:
+        print(secret := "a" * 64, file=file, flush=True)
+        assert secret_in(tmp_path / "token") == secret
 
 
 @has_modes

@@ -99,8 +99,9 @@ def create_private(path: str) -> int:
         OWNER_ONLY, win32security.SDDL_REVISION_1
     )
     access = win32con.GENERIC_READ | win32con.GENERIC_WRITE
+    sharing = win32con.FILE_SHARE_READ | win32con.FILE_SHARE_WRITE  # as with `open`; the access list keeps it private
     try:
-        handle = win32file.CreateFile(path, access, 0, security, win32con.CREATE_NEW, 0, None)
+        handle = win32file.CreateFile(path, access, sharing, security, win32con.CREATE_NEW, 0, None)
     except pywintypes.error as error:
         raise OSError(0, error.strerror, path, error.winerror) from None
     return msvcrt.open_osfhandle(handle.Detach(), os.O_NOINHERIT)
