@@ -82,3 +82,7 @@ def test_each_commit_tests_a_share_of_the_matrix_and_each_case_is_in_one_share()
     shares = {tuple(share_of(f"{commit:040x}", cases, 16)) for commit in range(200)}
     assert sorted(case for share in shares for case in share) == sorted(cases)
     assert all(len(share) == 100 for share in shares)
+
+
+def test_no_share_is_empty_if_there_are_fewer_cases_than_shares() -> None:
+    assert {tuple(share_of(f"{commit:040x}", ["a", "b", "c"], 6)) for commit in range(50)} == {("a",), ("b",), ("c",)}

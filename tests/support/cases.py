@@ -17,6 +17,12 @@ STABLE = (
     *("shared_steps/test_speed.py", "shared_steps/test_findings.py", "shared_steps/test_inputs.py"),
     *("shared_steps/test_ahead.py", "shared_steps/test_audits.py", "replica/test_checkpoints.py"),
     *("system/test_habits.py", "system/test_home.py", "system/test_home_shared.py", "system/test_example_launchers.py"),
+    *("cli/test_scripts.py", "cli/test_join.py", "cli/test_unblocked.py", "ddp/test_command.py", "ddp/test_laws.py"),
+    *("overlay", "project/test_types.py", "unchanged/test_commands.py", "replica/simulated/test_laws.py"),
+    *("replica/test_devices.py", "replica/test_last_values.py", "replica/test_local_files.py"),
+    *("shared_steps/test_script.py", "shared_steps/test_overlap.py", "shared_steps/test_advice.py"),
+    *("shared_steps/test_expiry.py", "shared_steps/test_claims.py", "shared_steps/test_dtypes.py"),
+    *("system/test_every_system.py", "system/test_ports.py", "system/test_imports.py", "system/test_kills.py"),
 )
 """The tests of what seldom changes, and the longest files. Of their cases beyond `make test`, each commit runs a share."""
 
@@ -27,8 +33,11 @@ def is_stable(path: Path) -> bool:
 
 
 def share_of(commit: str, cases: list[Any], shares: int) -> list[Any]:
-    """The one of this many ``shares`` of the ``cases`` that a ``commit`` tests."""
-    return cases[zlib.crc32(commit.encode()) % shares :: shares]
+    """The one of this many ``shares`` of the ``cases`` that a ``commit`` tests.
+
+    No share is empty if there are any cases, because pytest fails when it has nothing to run.
+    """
+    return cases[zlib.crc32(commit.encode()) % min(shares, len(cases) or 1) :: shares]
 
 
 def matrix_except(cases: Iterable[Any], *kept: Any) -> list[Any]:
