@@ -105,6 +105,17 @@ def test_what_a_child_has_started_ends_with_it(start: Start, is_killed: bool) ->
     wait_until(lambda: not is_alive(grandchild), "the end of the child's child")
 
 
+def test_a_child_in_our_terminal_leaves_nothing_behind_if_it_is_killed(start: Start) -> None:
+    """It shares its process group with us, and with other children that must go on."""
+    other = start("time.sleep(1000)", shares_terminal=True)
+    child = start(f"subprocess.call([sys.executable, '-c', {PREAMBLE + SLEEPS!r}])", shares_terminal=True)
+    grandchild = int(noted("ready"))
+    psutil.Process(child.pid).kill()
+    assert child.wait(120)
+    wait_until(lambda: not is_alive(grandchild), "the end of the child's child")
+    assert other.poll() is None
+
+
 @pytest.mark.parametrize("follows", [True, False])
 def test_no_child_outlives_a_parent_that_is_killed(start: Start, follows: bool) -> None:
     """One that follows its parent has the time to save its work."""

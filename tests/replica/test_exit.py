@@ -761,6 +761,27 @@ def test_a_worker_leaves_if_all_processes_of_its_job_receive_sigterm(processes: 
     assert done_after_leaving(run) == 0
 
 
+HOLDS_A_LOADER = """
+import multiprocessing, pathlib
+loader = torch.utils.data.DataLoader(range(4), num_workers=1, persistent_workers=True)
+list(loader)
+pathlib.Path("loader").write_text(str(multiprocessing.active_children()[0].pid))
+"""
+
+
+@pytest.mark.further
+@pytest.mark.parametrize("is_deaf", [False, True])
+def test_a_worker_that_must_end_itself_ends_its_loaders(processes: Processes, serve: Serve, is_deaf: bool) -> None:
+    """A deaf one runs no signal handler, as in native code."""
+    deafen = "import signal\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nob.replica.exit._process.ask_to_stop()\n"
+    process = start(processes, HOLDS_A_LOADER + is_deaf * deafen + EVALUATES, start_server(serve), OFFBEAT_GRACE="4")
+    os.kill(processes.running("script")[0], signal.SIGTERM)
+    assert processes.wait(process) == -(signal.SIGKILL if is_deaf else signal.SIGTERM)
+    loader = int((processes.folder / "loader").read_text())
+    wait_until(lambda: not is_alive(loader), "the end of the loader's process")
+    assert "Traceback" not in processes.output(process)
+
+
 def test_a_failing_script_does_not_wait_for_its_loader(processes: Processes, serve: Serve) -> None:
     """Python ends the loader's processes by SIGTERM, which they ignore only until the worker has left."""
     run = start_server(serve)

@@ -364,10 +364,9 @@ class Processes:
                     os.kill(pid, signal.SIGKILL)
             process.wait(120)
         for pid, *_ in self.children():
-            if is_alive(pid):
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
-                wait_until(lambda pid=pid: not is_alive(pid), f"the end of process {pid}")
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGKILL)  # each has a group of its own, which no launcher knows
+            wait_until(lambda pid=pid: not is_alive(pid), f"the end of process {pid}")
 
 
 def load_model(folder: Path) -> Tensor:

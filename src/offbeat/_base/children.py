@@ -278,7 +278,8 @@ class Child:
     def poll(self) -> int | None:
         """Return the exit status, or minus the number of the signal that has ended the child, or None while it runs.
 
-        Once the child has ended, all processes that it had started are killed.
+        Once the child has ended, all processes that it had started are killed. On Linux and macOS, those of a child
+        that shares the terminal are killed only if it has failed.
         """
         if self._status is None:
             self._requests.accept()
@@ -380,7 +381,7 @@ class _ProcessGroup:
             preexec_fn=bind if _LIBC else None,
             **streams,
         )
-        self._leader, self._is_group = process.pid, not shares_terminal
+        self._leader, self._is_group, self._word = process.pid, not shares_terminal, environment[WORD]
         return process
 
     def reap(self, process: subprocess.Popen[bytes]) -> int | None:
@@ -393,7 +394,21 @@ class _ProcessGroup:
         elif process.poll() is None:
             return None
         self.kill(KILLED)
-        return process.poll()
+        if (status := process.poll()) and not self._is_group:
+            self._kill_orphans()
+        return status
+
+    def _kill_orphans(self) -> None:
+        """Kill what a failed child has left in our own process group. Its environment has the child's word.
+
+        The processes of a `DataLoader` would wait for ever: they watch their parent, which is Python's fork server.
+        """
+        import psutil
+
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error, OSError):  # it has just ended, or is another user's
+                if os.getpgid(process.pid) == os.getpgrp() and process.environ().get(WORD) == self._word:
+                    process.kill()
 
     def kill(self, number: int) -> None:
         """Send the signal ``number`` to the group, or only to the first process if that shares the terminal."""

@@ -42,7 +42,7 @@ from .._base.children import KILLED, Request, follow_parent, terminate_self
 from ..errors import LinkLost, MustRestart
 from ..runtime.net.system import SYSTEM, System
 from ..runtime.shutdown import GRACE, SAME_SIGNAL, grace, stop_status
-from .signals import LONGEST, DeferredSigterm, ScriptPause
+from .signals import LONGEST, DeferredSigterm, ScriptPause, end_by_signal
 
 if TYPE_CHECKING:
     from ..runtime.worker.driver import Driver
@@ -477,7 +477,7 @@ class _Process:
         self.ending = True
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(1.0)
-        os.kill(os.getpid(), KILLED)  # the main thread runs native code, and so no signal handler
+        end_by_signal(KILLED)  # the main thread runs native code, and so no signal handler
 
     @staticmethod
     def _leave(guard: ExitGuard, seconds: float) -> None:
@@ -531,7 +531,7 @@ def _on_sigterm(number: int, frame: FrameType | None) -> None:
             _process.ask_to_stop()
             return
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    os.kill(os.getpid(), signal.SIGTERM)
+    end_by_signal(signal.SIGTERM)
 
 
 _forking = threading.local()

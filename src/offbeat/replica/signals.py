@@ -10,6 +10,7 @@ step.
 """
 
 import _thread
+import multiprocessing
 import os
 import signal
 import sys
@@ -58,6 +59,17 @@ class ScriptPause:
             has_begun.set()
             has_ended.wait(LONGEST)
         return bool(requests)
+
+
+def end_by_signal(number: int) -> None:
+    """End this process by a signal that has no handler, and its daemonic children as Python's own exit would.
+
+    The processes of a `DataLoader` would not notice the end: they watch their parent, which is Python's fork server.
+    """
+    for child in multiprocessing.active_children():
+        if child.daemon:
+            child.terminate()
+    os.kill(os.getpid(), number)
 
 
 class DeferredSigterm:
