@@ -67,7 +67,7 @@ def origins(command: str, rows: Sequence[Row]) -> str:
     columns, with their lines unless it has all of them."""
     cells = {(row.what.rpartition(":")[0], row.group): row.origin for row in rows}
     if len(distinct := dict.fromkeys(cells.values())) == 1:
-        return f"`{command}`, {rows[0].origin}."
+        return f"`{command}`, {next(iter(distinct))}."
     items = []
     for origin in distinct:
         names = []

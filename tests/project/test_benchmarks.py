@@ -90,6 +90,12 @@ def test_a_page_gets_the_table_of_a_stored_result_with_its_command(tmp_path: Pat
     assert "python" not in page.filled("<!-- results: size, brief -->\n<!-- end -->", tmp_path)
 
 
+def test_a_cell_has_the_origin_of_its_newest_row() -> None:
+    """The older rows of its line may belong to another table."""
+    rows = [Row("loss", "x", (1.0,), "DDP", origin="earlier"), Row("step", "ms", (1.0,), "DDP", origin="later")]
+    assert page.origins("bench", rows) == "`bench`, later."
+
+
 @pytest.mark.parametrize("path", page.PAGES, ids=lambda path: path.name)
 def test_the_manual_has_the_stored_results(path: Path) -> None:
     text = path.read_text("utf-8")

@@ -7,6 +7,8 @@ or in an evaluation would go on computing meanwhile.
 `DeferredSigterm` keeps the processes of a `DataLoader` alive until the worker has left. A scheduler such as SLURM sends
 SIGTERM to all processes of a job. They would end at once, and the training loop would fail before it could finish its
 step.
+
+`end_by_signal` is the last resort, for a script that does not end by itself.
 """
 
 import _thread
