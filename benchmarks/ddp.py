@@ -60,7 +60,7 @@ def loss(ways: Sequence[str], seeds: int) -> Iterator[list[Row]]:
     for way in ways:
         for job, (epochs, examples, score, unit) in JOBS.items():
             results = [train(way, job, epochs, examples, seed, ranks=4)[0] for seed in range(seeds)]
-            yield [_row(way, f"loss, {job}", unit, *(result[score] for result in results))]
+            yield [_row(way, f"loss: {job}", unit, *(result[score] for result in results))]
 
 
 def need(way: str, gradient: float, transfer: float) -> float:
@@ -78,11 +78,11 @@ def _steps(part: str, way: str, seeds: int, megabits: float, *words: object) -> 
     slowest = [max(ranks, key=lambda result: result["step"]) for ranks in runs]
     transfer = 8 * slowest[0]["bytes"] / (PAYLOAD * 1e6 * megabits)
     rows = [
-        _row(way, f"{part}, step", "ms", *(1000 * result["step"] for result in slowest)),
-        _row(way, f"{part}, accuracy", "%", *(result["accuracy"] for result in slowest)),
+        _row(way, f"{part}: step", "ms", *(1000 * result["step"] for result in slowest)),
+        _row(way, f"{part}: accuracy", "%", *(result["accuracy"] for result in slowest)),
     ]
     needs = (1000 * need(way, result["gradient"], transfer) for result in slowest)
-    return rows if words else [*rows, _row(way, f"{part}, need", "ms", *needs)]
+    return rows if words else [*rows, _row(way, f"{part}: need", "ms", *needs)]
 
 
 def steps(ways: Sequence[str], seeds: int) -> Iterator[list[Row]]:
@@ -105,7 +105,7 @@ def race(ways: Sequence[str], seeds: int) -> Iterator[list[Row]]:
                 break
         seconds = [result["seconds"] for result in results] if has_arrived else [math.nan]
         figures = ("epochs", "", [epochs]), ("accuracy", "%", accuracies), ("time", "s", seconds)
-        yield [_row(way, f"race, {what}", unit, *values) for what, unit, values in figures]
+        yield [_row(way, f"race: {what}", unit, *values) for what, unit, values in figures]
 
 
 PARTS: dict[str, tuple[Callable[[Sequence[str], int], Iterator[list[Row]]], Sequence[str]]] = {
@@ -141,7 +141,7 @@ def run() -> list[Row]:
 def _lines(record: Record, part: str) -> Iterator[tuple[str, dict[str, Row]]]:
     for way in PARTS[part][1]:
         rows = {
-            row.what.removeprefix(f"{part}, "): row
+            row.what.removeprefix(f"{part}: "): row
             for row in record.rows
             if row.group == way and row.what.startswith(part)
         }

@@ -36,7 +36,7 @@ def table_of(record: Record, is_brief: bool = False, function: str = "summary") 
     parts = [markdown(titles, lines, numbers)]
     if not is_brief:
         parts += [f"Not measured: {'; '.join(missing)}."] * bool(missing)
-        shown = [row for row in rows if row.origin and row.group in {line[0] for line in lines}]
+        shown = [row for row in rows if row.origin and row.group in {line[0].strip("`") for line in lines}]
         parts.append(origins(record.command, shown) if shown else made_with(asdict(record)))
     return "\n\n".join(parts)
 

@@ -90,10 +90,15 @@ def test_a_page_gets_the_table_of_a_stored_result_with_its_command(tmp_path: Pat
     assert "python" not in page.filled("<!-- results: size, brief -->\n<!-- end -->", tmp_path)
 
 
-def test_a_cell_has_the_origin_of_its_newest_row() -> None:
-    """The older rows of its line may belong to another table."""
-    rows = [Row("loss", "x", (1.0,), "DDP", origin="earlier"), Row("step", "ms", (1.0,), "DDP", origin="later")]
-    assert page.origins("bench", rows) == "`bench`, later."
+def test_a_part_that_is_measured_again_leaves_the_others_their_origin() -> None:
+    stored = Record.read(page.RESULTS / "ddp.json")
+    again = ("DDP", "loss: conv"), ("DDP", "loss: gpt"), ("dana-ga", "varying: step"), ("dana-ga", "varying: accuracy")
+    rows = tuple(replace(row, origin="later" if (row.group, row.what) in again else "earlier") for row in stored.rows)
+    lines = page.table_of(replace(stored, rows=rows), function="step_times").splitlines()
+    (earlier,), (later,) = ([line for line in lines if line.endswith(f": {when}.")] for when in ("earlier", "later"))
+    assert "steps" in earlier
+    assert "steps" not in later
+    assert all(cell in later for cell in ("loss (DDP)", "varying (dana-ga)"))
 
 
 @pytest.mark.parametrize("path", page.PAGES, ids=lambda path: path.name)
@@ -526,8 +531,8 @@ def test_a_rival_of_ddp_gets_epochs_until_its_mean_accuracy_is_there(monkeypatch
 
     monkeypatch.setattr(ddp, "train", train)
     record = Record.new("ddp", "", ddp.measure(["race"], ["slowmo", "gem"], seeds=2), 0.0)
-    assert record.find("slowmo", "race, epochs").values == (4,)
-    assert math.isnan(record.find("gem", "race, time").median)
+    assert record.find("slowmo", "race: epochs").values == (4,)
+    assert math.isnan(record.find("gem", "race: time").median)
     assert [line[-1] for line in ddp.summary(record)[1:]] == ["1.00", "2.50"]
 
 
