@@ -23,8 +23,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 RELEASES = sorted(path.parent for path in (Path(__file__).parents[1] / "releases").glob("*/stored.toml"))
-KEPT = ("*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*", "workers/0/checkpoints/*", "cells/*/*.json*")
-"""The files of a run that are stored. Logs and pages are not: no later release reads them."""
+KEPT = (
+    *("[!.]*.json", "*.jsonl", "*.pt", "snapshots/*", "traces/*", "cells/*/*.json*"),
+    *("workers/*/*.pt", "workers/0/checkpoints/*"),
+)
+"""The files of a run that are stored. Logs and pages are not: no later release reads them. Nor is a comparison's
+``.inputs.json``, which lists the files of the machine that made it."""
 
 
 @dataclass(frozen=True)

@@ -172,13 +172,13 @@ def test_the_runs_of_a_comparison_are_repeated(stored: Stored) -> None:
 
 @pytest.mark.parametrize("stored", [s for s in STORED if s.command[0] == "compare" and s.first], ids=str)
 def test_the_comparison_of_a_script_has_its_scores_and_gets_its_page(stored: Stored, tmp_path: Path) -> None:
-    run = copy_of(stored, tmp_path)
+    run, score = copy_of(stored, tmp_path), {"83f92e9c": 0.6355, "82a630ff": 0.6363}[stored.release.name]
     assert [(row.label, round(row.mean["score"], 4)) for row in ScriptComparison.read(run).rows()] == [
         ("alone", 0.5589),
-        ("gem", 0.6355),
+        ("gem", score),
     ]
     assert cli.main(["report", str(run)]) == 0
-    assert "0.6355" in (run / "index.html").read_text("utf-8")
+    assert str(score) in (run / "index.html").read_text("utf-8")
 
 
 @pytest.mark.parametrize(
