@@ -11,7 +11,7 @@ import math
 import re
 import shutil
 import sys
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
@@ -36,9 +36,16 @@ def table_of(record: Record, is_brief: bool = False, function: str = "summary") 
     parts = [markdown(titles, lines, numbers)]
     if not is_brief:
         parts += [f"Not measured: {'; '.join(missing)}."] * bool(missing)
-        shown = [row for row in rows if row.origin and row.group in {line[0].strip("`") for line in lines}]
+        shown = [row for row in rows if row.origin and _is_shown(row, replace(record, rows=rows), summary)]
         parts.append(origins(record.command, shown) if shown else made_with(asdict(record)))
     return "\n\n".join(parts)
+
+
+def _is_shown(row: Row, record: Record, summary: Callable[[Record], Sequence[Sequence[str]]]) -> bool:
+    """Whether the table changes with the values of ``row``. A record may fill several tables."""
+    other = replace(row, values=tuple(2 * value + 1 for value in row.values))
+    changed = replace(record, rows=tuple(other if each is row else each for each in record.rows))
+    return summary(changed) != summary(record)
 
 
 def filled(text: str, results: Path = RESULTS) -> str:

@@ -90,15 +90,14 @@ def test_a_page_gets_the_table_of_a_stored_result_with_its_command(tmp_path: Pat
     assert "python" not in page.filled("<!-- results: size, brief -->\n<!-- end -->", tmp_path)
 
 
-def test_a_part_that_is_measured_again_leaves_the_others_their_origin() -> None:
+def test_a_table_names_the_origins_of_its_own_rows() -> None:
     stored = Record.read(page.RESULTS / "ddp.json")
-    again = ("DDP", "loss: conv"), ("DDP", "loss: gpt"), ("dana-ga", "varying: step"), ("dana-ga", "varying: accuracy")
+    again = ("gem", "loss: conv"), ("gem", "loss: gpt")
     rows = tuple(replace(row, origin="later" if (row.group, row.what) in again else "earlier") for row in stored.rows)
-    lines = page.table_of(replace(stored, rows=rows), function="step_times").splitlines()
-    (earlier,), (later,) = ([line for line in lines if line.endswith(f": {when}.")] for when in ("earlier", "later"))
-    assert "steps" in earlier
-    assert "steps" not in later
-    assert all(cell in later for cell in ("loss (DDP)", "varying (dana-ga)"))
+    losses, steps = (page.table_of(replace(stored, rows=rows), function=name) for name in ("losses", "step_times"))
+    assert "- loss (gem): later." in losses
+    assert "steps" not in losses
+    assert steps.endswith("`python -m benchmarks ddp`, earlier.")
 
 
 @pytest.mark.parametrize("path", page.PAGES, ids=lambda path: path.name)
