@@ -11,7 +11,7 @@ import math
 import re
 import shutil
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
@@ -31,21 +31,21 @@ def table_of(record: Record, is_brief: bool = False, function: str = "summary") 
     rows = tuple(replace(row, aim=None) for row in record.rows if not math.isnan(row.median))
     missing = [row.what for row in record.rows if math.isnan(row.median)]
     summary = getattr(import_module(f"benchmarks.{record.name}"), function, Record.table)
-    titles, *lines = summary(replace(record, rows=rows))
+    record = replace(record, rows=rows)
+    titles, *lines = table = summary(record)
     numbers = [title for k, title in enumerate(titles) if all(re.match(r"[*\d-]|$", line[k]) for line in lines) and k]
     parts = [markdown(titles, lines, numbers)]
     if not is_brief:
         parts += [f"Not measured: {'; '.join(missing)}."] * bool(missing)
-        shown = [row for row in rows if row.origin and _is_shown(row, replace(record, rows=rows), summary)]
+        # A record may fill several tables. This one shows the rows whose values change it.
+        shown = [row for row in rows if row.origin and summary(_with_other_values(record, row)) != table]
         parts.append(origins(record.command, shown) if shown else made_with(asdict(record)))
     return "\n\n".join(parts)
 
 
-def _is_shown(row: Row, record: Record, summary: Callable[[Record], Sequence[Sequence[str]]]) -> bool:
-    """Whether the table changes with the values of ``row``. A record may fill several tables."""
+def _with_other_values(record: Record, row: Row) -> Record:
     other = replace(row, values=tuple(2 * value + 1 for value in row.values))
-    changed = replace(record, rows=tuple(other if each is row else each for each in record.rows))
-    return summary(changed) != summary(record)
+    return replace(record, rows=tuple(other if each is row else each for each in record.rows))
 
 
 def filled(text: str, results: Path = RESULTS) -> str:
