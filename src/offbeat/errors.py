@@ -66,6 +66,10 @@ class LinkLost(ConnectionError):
     """The connection to another process is lost, or cannot be made. The message names that process and the reason."""
 
 
+class RunOver(LinkLost):
+    """The run's host has ended for good, so a worker makes no further attempt to reach it."""
+
+
 class NumberTaken(LinkLost):
     """Another process has this worker's number. It is considered dead after ``timeout`` seconds without a response."""
 

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import secrets
+import signal
 import tempfile
 import threading
 import time
@@ -27,7 +28,7 @@ from ray.util.metrics import Gauge
 from ._base import security, seeds
 from ._base.log import SERVER, without_secrets
 from .core.method import Method
-from .errors import LinkLost
+from .errors import LinkLost, RunOver
 from .host.host import Host
 from .launcher.copies import STARTED, RemoteFolder
 from .launcher.folder import holds_run
@@ -52,7 +53,7 @@ class RunResult:
     model: dict[str, torch.Tensor]
     """The final parameters by name, as in the run's ``model.pt``."""
     returned: list[Any]
-    """The return value of ``train`` for each worker; None for a worker that failed."""
+    """The return value of ``train`` for each worker; None for a worker that failed, or that came after the end."""
     failed: dict[int, str]
     """The last error of each worker that Ray no longer restarts."""
 
@@ -126,8 +127,8 @@ class HostActor:
             self.gauges["workers"].set(len(status["workers"]))
 
     def get_address(self) -> str:
-        """The address at which workers join."""
-        return self.address
+        """The address at which workers join; empty if the run is over."""
+        return self.address if self.thread.is_alive() else ""
 
     def may_begin(self, worker: int, least: int, patience: float) -> bool:
         """Record that the task of ``worker`` has started. Returns whether at least ``least`` have.
@@ -147,7 +148,11 @@ class HostActor:
         own = {"over": not self.thread.is_alive(), "process": os.getpid(), "placed": len(self.placed)}
         status = self.host.status()
         joined = [worker for worker, count in status["joins"].items() if count > self.earlier_joins.get(worker, 0)]
-        return status | own | {"joined": joined}
+        return status | own | {"joined": joined, "failure": self.host.failure}
+
+    def stop(self) -> None:
+        """End the run as soon as its workers have left, or after `LEAVING` seconds."""
+        self.host.ask_to_stop(LEAVING)
 
     def wait_if_over(self) -> None:
         """If the run is over, wait until all its files are written."""
@@ -180,9 +185,12 @@ class ActorAddress:
 
     def __call__(self) -> str:
         try:
-            return str(ray.get(self.host.get_address.remote(), timeout=10))
+            address: str = ray.get(self.host.get_address.remote(), timeout=10)
         except (RayError, GetTimeoutError) as error:
             raise LinkLost(f"the run's actor does not answer ({type(error).__name__})") from None
+        if not address:
+            raise RunOver("the run has ended without this worker")
+        return address
 
 
 class RayRun:
@@ -197,6 +205,7 @@ class RayRun:
 
     def stop(self) -> None:
         """End the run for all workers."""
+        self.host.stop.remote()  # a task that is just starting may miss Ray's interrupt
         for task in self.tasks:
             ray.cancel(task)
 
@@ -363,12 +372,20 @@ def _work(
     variables: dict[str, str],
 ) -> Any:
     """Run one worker. It leaves the run at the end of this function, because Ray ends the process by itself."""
+    # `ray.cancel` needs this handler. Python sets none if SIGINT is ignored, as after ``ray start &`` in a script.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.update(variables)
     load(imports)
     while least > 1 and not ray.get(host.may_begin.remote(number, least, patience), timeout=patience):
         time.sleep(0.2)
-    with joined_run(host, token, number, method, patience):
-        return train()
+    try:
+        with joined_run(host, token, number, method, patience):
+            return train()
+    except RunOver as over:  # Ray would start the worker again, as after any `LinkLost`
+        status = ray.get(host.status.remote(), timeout=patience)
+        if number not in status["joined"]:
+            return None  # the others have done the work
+        raise RuntimeError(f"the run has failed: {status['failure']}" if status["failure"] else str(over)) from None
 
 
 @contextlib.contextmanager

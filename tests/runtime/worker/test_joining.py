@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ import offbeat as ob
 from offbeat._base.formats import Corrupt
 from offbeat.cli.run import train
 from offbeat.entry import enter, join_server
+from offbeat.errors import RunOver
 from offbeat.host.host import Host
 from offbeat.names import read
 from offbeat.parameter_server.server import ServerMode
@@ -221,6 +223,12 @@ def test_a_worker_gives_up_after_incarnations_without_an_accepted_message(
     assert "has closed the connection: refused by this test" in text
     assert "3 connections in a row ended before a message was accepted: see the log of the other end" in text
     assert worker.joins == joins + 2
+
+
+def test_a_worker_stops_dialling_when_the_run_is_over() -> None:
+    address = Mock(side_effect=[ob.LinkLost("the host is restarting"), RunOver("the run has ended")])
+    assert error_message(remote_server(Rendezvous((address,)), PROBLEM).join, RunOver) == "the run has ended"
+    assert address.call_count == 2
 
 
 def test_a_worker_stops_dialling_when_its_patience_ends() -> None:

@@ -70,11 +70,16 @@ class PatientCluster(Cluster):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Any]:
-    """A head without CPUs, which runs neither workers nor hosts, and two nodes with four CPUs each."""
+    """A head without CPUs, which runs neither workers nor hosts, and two nodes with four CPUs each.
+
+    These ignore SIGINT, as after ``ray start &`` in a batch script.
+    """
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     nodes = PatientCluster(initialize_head=True, head_node_args={"num_cpus": 0})
+    handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
     for _ in range(2):
         nodes.add_node(num_cpus=4)
+    signal.signal(signal.SIGINT, handler)
     ray.init(address=nodes.address, runtime_env={"env_vars": {"PYTHONPATH": PYTHONPATH, "OMP_NUM_THREADS": "1"}})
     yield nodes
     ray.shutdown()
@@ -229,6 +234,69 @@ def test_a_folder_with_a_run_is_refused_unless_it_is_resumed(cluster: Any, tmp_p
     result = launch(resume=True, gradients=PASSES * PASS)
     check_result(result, 1)
     assert result.trace[PASS - 1].seconds == first[-1].seconds
+
+
+def test_a_worker_that_still_prepares_is_interrupted_at_the_end(cluster: Any, tmp_path: Path) -> None:
+    def work() -> str:
+        if Rendezvous.read().worker == 1:
+            (tmp_path / "prepares").touch()
+            wait_until(lambda: False, "Ray's interrupt")
+        wait_until((tmp_path / "prepares").exists, "the start of worker 1")
+        return train(tmp_path)
+
+    result = ob.ray.launch(work, 2, out=tmp_path / "run", gradients=PASS)
+    assert (result.returned, result.failed) == (["worker 0 has seen the end", None], {})
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_a_worker_that_comes_after_the_end_does_not_wait(cluster: Any, tmp_path: Path, gate: Gate, has_joined) -> None:
+    """It has failed only if an earlier process of it was in the run."""
+
+    def work() -> str:
+        if Rendezvous.read().worker == 1 and (not has_joined or (tmp_path / "process-1").exists()):
+            wait_until((tmp_path / "over").exists, "the end of the run")
+            with (tmp_path / "attempts").open("a") as file:
+                file.write(".")
+        return train(tmp_path, gate)
+
+    run = ob.ray.start(work, 2, out=tmp_path / "run", gradients=10 * PASS, patience=3600)
+    if has_joined:
+        kill_worker(tmp_path, 1)
+    gate.open()
+    wait_for_status(run, lambda status: status["over"])
+    (tmp_path / "over").touch()
+    wait_until(lambda: ray.wait(run.tasks[1:], timeout=0)[0], "the end of worker 1")  # nobody has cancelled it
+    result = run.wait()
+    assert result.returned == ["worker 0 has seen the end", None]
+    assert result.failed == ({1: "RuntimeError: the run has ended without this worker"} if has_joined else {})
+    assert (tmp_path / "attempts").read_text() == "."
+
+
+def test_the_workers_do_not_wait_for_a_host_that_has_failed(cluster: Any, tmp_path: Path, gate: Gate) -> None:
+    run = ob.ray.start(partial(train, tmp_path, gate), 1, out=tmp_path / "run", patience=3600)
+    wait_for_status(run, lambda status: status["gradients"] > 50)
+    ray.get(run.host.__ray_call__.remote(lambda actor: actor.host.fail("a thread", OSError("it broke"))))
+    wait_for_status(run, lambda status: status["over"])
+    gate.open()
+    wait_until(lambda: ray.wait(run.tasks, timeout=0)[0], "the end of the worker")
+    with pytest.raises(RuntimeError, match=r"the run has failed: a thread failed .*it broke"):
+        run.wait()
+
+
+def test_a_stopped_run_ends_although_a_worker_misses_the_interrupt(cluster: Any, tmp_path: Path, gate: Gate) -> None:
+    def work() -> str:
+        if Rendezvous.read().worker == 1:
+            signal.signal(signal.SIGINT, signal.SIG_IGN)
+        return train(tmp_path, gate)
+
+    run = ob.ray.start(work, 2, out=tmp_path / "run")
+    wait_until(lambda: gate.passed() == 200, "the steps of both workers")
+    run.stop()
+    wait_for_status(run, lambda status: status["over"])
+    gate.open()
+    result = run.wait()
+    assert result.failed == {1: "RuntimeError: the run has ended without this worker"}
+    assert 0 < len(result.trace) <= 200
 
 
 def test_a_comparison_on_a_cluster_equals_a_local_one(cluster: Any) -> None:

@@ -25,7 +25,7 @@ from ..._base.machine import memory, memory_in_use
 from ...core.fragments import Fragments
 from ...core.lr import local_rule
 from ...core.method import Method
-from ...errors import LinkLost, NumberTaken
+from ...errors import LinkLost, NumberTaken, RunOver
 from ...kernels.home import Home
 from ...storage.lineage import ScriptStanding
 from ..net.network import ProcessNetwork
@@ -156,10 +156,10 @@ class Applicant:
         ``clean_up`` is called after each failure, and the network is closed after the last one. ``agree`` returns
         whether the given flag is True at any rank of the worker, so that all ranks decide alike.
 
-        The attempts end with `LinkLost` after `Rendezvous.patience` seconds, or when the worker is `stopped`. They end
-        with ``ValueError`` if the host refuses the worker. If it does so because another process has the worker's
-        number, that process may just have crashed. The attempts then last until the host would have noticed. After a
-        second without success, the log says what fails.
+        The attempts end with `LinkLost` after `Rendezvous.patience` seconds, when the worker is `stopped`, or at once
+        after `RunOver`. They end with ``ValueError`` if the host refuses the worker. If it does so because another
+        process has the worker's number, that process may just have crashed. The attempts then last until the host would
+        have noticed. After a second without success, the log says what fails.
         """
         patience, log = self.run.patience, self.log
         if self.copy is not None:
@@ -175,6 +175,8 @@ class Applicant:
                     return joined
                 except (LinkLost, Corrupt) as lost:
                     clean_up()
+                    if isinstance(lost, RunOver):
+                        raise
                     # a `RankGroup` raises an error of its own, with the original one as its cause
                     in_use = lost if isinstance(lost, NumberTaken) else lost.__cause__
                     if isinstance(in_use, NumberTaken):
