@@ -53,10 +53,11 @@ def test_lightning_starts_its_own_ranks(processes):
         ("zero", "its ZeroRedundancyOptimizer needs the mean"),
         ("masters", "such as master weights"),
         ("ported", "Start it without -m offbeat.ddp"),
+        ("ported late-read", "Start it without -m offbeat.ddp"),
     ],
 )
 def test_what_needs_the_mean_gradient_is_refused_before_a_step(processes, habit, reason):
-    ended = run_job(processes, "slowmo", habit)
+    ended = run_job(processes, "slowmo", *habit.split())
     assert all(ended.statuses)
     assert ended.output.count(reason) == 2, ended.output
     assert not list(processes.folder.glob("runs/*/model.pt"))

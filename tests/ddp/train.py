@@ -1,6 +1,7 @@
 """A script for DDP that does not know offbeat. Its arguments name habits. Each rank writes what it has seen to a file."""
 
 import contextlib
+import importlib
 import os
 import signal
 import sys
@@ -52,11 +53,27 @@ def make_optimizer(model):
     return torch.optim.SGD(model.parameters(), 0.1, momentum=0.0 if "plain" in HABITS else 0.5)
 
 
+def read_store_late():
+    """As on a busy machine, this rank still reads rank 0's store when that has made a group."""
+    gloo = importlib.import_module("offbeat.runtime.net.collectives").Gloo
+    create = gloo.create
+
+    def create_late(self, store, *more):
+        group = create(self, store, *more)
+        time.sleep(5)
+        store.num_keys()
+        return group
+
+    gloo.create = create_late
+
+
 def wrap(model):
     if "fsdp" in HABITS:
         from torch.distributed.fsdp import fully_shard
 
         return fully_shard(model, mesh=dist.init_device_mesh("cpu", (dist.get_world_size(),)))
+    if "late-read" in HABITS and dist.get_rank():
+        read_store_late()
     options = dict.fromkeys(HABITS & {"static_graph", "find_unused_parameters", "gradient_as_bucket_view"}, True)
     wrapper = DistributedDataParallel(model, **options)
     if "hook" in HABITS:

@@ -73,6 +73,7 @@ class RankJob:
         self.store: Any = dist.PrefixStore(f"offbeat/{port_text}", scripts_store)
         """The script's store. Its keys are this run's, since a store may outlast a restart of the ranks."""
         self._group = Gloo(torch.device("cpu"), own or LOOPBACK).create(self.store, self.rank, self.size, LONGEST)
+        self.gather(0)  # the others may still read the store, which ends with rank 0 if its script is refused
 
     def sum(self, values: Tensor) -> Tensor:
         """Add up ``values`` of all ranks, in place.
