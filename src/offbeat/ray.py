@@ -222,10 +222,10 @@ class RayRun:
             ready, running = ray.wait(running, timeout=2.0)
             with contextlib.suppress(GetTimeoutError, RayError):  # the actor is being restarted
                 watch(status := self.status())
-                if status["over"]:  # cancel workers that never joined: there was no room, or nothing left to do
-                    for task in running:
-                        if number[task] not in status["joined"]:
-                            ray.cancel(task)
+                if status["over"]:  # end workers that never joined: there was no room, or nothing left to do
+                    for task in [task for task in running if number[task] not in status["joined"]]:
+                        ray.cancel(task, force=True)  # an interrupt may be missed, or become another error
+                        running.remove(task)
             for task in ready:
                 try:
                     returned[number[task]] = ray.get(task)
@@ -372,7 +372,7 @@ def _work(
     variables: dict[str, str],
 ) -> Any:
     """Run one worker. It leaves the run at the end of this function, because Ray ends the process by itself."""
-    # `ray.cancel` needs this handler. Python sets none if SIGINT is ignored, as after ``ray start &`` in a script.
+    # `RayRun.stop` needs this handler. Python sets none if SIGINT is ignored, as after ``ray start &`` in a script.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.update(variables)
     load(imports)

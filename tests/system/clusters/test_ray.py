@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -236,16 +237,35 @@ def test_a_folder_with_a_run_is_refused_unless_it_is_resumed(cluster: Any, tmp_p
     assert result.trace[PASS - 1].seconds == first[-1].seconds
 
 
-def test_a_worker_that_still_prepares_is_interrupted_at_the_end(cluster: Any, tmp_path: Path) -> None:
+def test_a_worker_that_ray_still_loads_at_the_end_has_not_failed(cluster: Any, tmp_path: Path) -> None:
+    """Ray defers an interrupt meanwhile, and raises ``TypeError`` in its place if the node ignores SIGINT."""
+
+    class SlowToLoad:
+        def __reduce__(self) -> tuple[Any, ...]:
+            return hold, ()
+
+    def hold() -> None:
+        (tmp_path / "loads").touch()
+        time.sleep(20)
+
+    ob.ray.launch(partial(train, tmp_path), 1, out=tmp_path / "run", gradients=PASS)
+    run = ob.ray.start(partial(train, tmp_path, SlowToLoad()), 1, out=tmp_path / "run", resume=True)
+    wait_until((tmp_path / "loads").exists, "the start of the worker")
+    result = run.wait()
+    assert (len(result.trace), result.returned, result.failed) == (PASS, [None], {})
+
+
+def test_a_worker_that_still_prepares_is_ended_with_the_run(cluster: Any, tmp_path: Path) -> None:
     def work() -> str:
         if Rendezvous.read().worker == 1:
-            (tmp_path / "prepares").touch()
-            wait_until(lambda: False, "Ray's interrupt")
+            (tmp_path / "prepares").write_text(str(os.getpid()))
+            wait_until(lambda: False, "the end of this process")
         wait_until((tmp_path / "prepares").exists, "the start of worker 1")
         return train(tmp_path)
 
     result = ob.ray.launch(work, 2, out=tmp_path / "run", gradients=PASS)
     assert (result.returned, result.failed) == (["worker 0 has seen the end", None], {})
+    wait_until(lambda: not is_alive(int((tmp_path / "prepares").read_text())), "the end of worker 1", 60)
 
 
 @pytest.mark.parametrize("has_joined", [False, True])
