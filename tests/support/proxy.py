@@ -38,7 +38,8 @@ class Proxy:
     def stop_listening(self) -> None:
         if self.port:
             self.port = 0
-            socket.create_connection(self._listener.getsockname()).close()
+            with contextlib.suppress(OSError):  # another connection may have ended the listener by now
+                socket.create_connection(self._listener.getsockname()).close()
             self._threads[0].join()
 
     def close(self) -> None:

@@ -3,6 +3,7 @@
 import errno
 import random
 import socket
+import sys
 import weakref
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -61,6 +62,8 @@ def connect(make_endpoint: Callable[..., Endpoint], make_proxy: Callable[[int], 
         ends = Ends(host, worker, make_proxy(host.network.listen("127.0.0.1", 0, host).port))
         worker.network.dial(scheme + ends.proxy.address, "the host", worker)
         ends.until(lambda: host.links and worker.links)
+        if sys.platform != "linux":  # there it is the time that connecting took, which is long on a busy machine
+            worker.links[0]._keeper.dialler.round_trip = 1e-5
         return ends
 
     return connect
